@@ -1,9 +1,9 @@
 """Tracks the application code that a node runs in other threads.
 
-Cancelling the node's task doesn't stop that code: a thread can't be cancelled at all, and an
-asyncio task only stops once its event loop gets around to it. Adapters therefore report to the
-current `Activity` when the code has really finished, and `LoopMonitor` checks whether the
-application's event loop is still running callbacks.
+Cancelling the node's task doesn't stop that code immediately: a thread can't be cancelled at all,
+and an asyncio task only stops once its event loop processes the cancellation. Adapters therefore
+notify the current `Activity` when the code has actually finished, and `LoopMonitor` checks whether
+the application's event loop is still running callbacks.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ current_activity: ContextVar[Activity | None] = ContextVar("microos_activity", d
 
 
 class Activity:
-    """Tracks the application code that a block starts, including its middleware.
+    """Tracks application code, including middleware, that is started inside a `with` block.
 
         with Activity() as activity, trio.move_on_after(timeout):
             await handler()
         await activity.wait_ended()
 
-    Code that shares the node's event loop isn't tracked, because it ends with the block.
+    Code that runs in the node's own event loop isn't tracked, because it can't outlive the block.
     """
 
     def __init__(self) -> None:
         self.was_interrupted = False
-        """Whether the application cancelled the code, as `asyncio.run` does when it exits."""
+        """Whether the application cancelled the tracked code, as `asyncio.run` does on exit."""
         self._running: dict[object, None] = {}
         self._ended = trio.lowlevel.ParkingLot()
         self._token: Token[Activity | None]
@@ -42,11 +42,11 @@ class Activity:
         current_activity.reset(self._token)
 
     async def wait_ended(self) -> None:
-        """Wait until none of the code is running or queued."""
+        """Wait until all tracked functions have finished, including any that are still queued."""
         while self._running:
             await self._ended.park()
 
-    # For adapters.
+    # Called by adapters.
 
     def submit(self, job: object) -> None:
         """Record that a function is about to be passed to another thread."""
@@ -59,7 +59,7 @@ class Activity:
 
 
 def activity_context() -> Context:
-    """Return a context that is empty except for the current activity."""
+    """Return a new `contextvars.Context` in which only the current activity is set."""
     context = Context()
     context.run(current_activity.set, current_activity.get())
     return context
@@ -74,7 +74,7 @@ class LoopMonitor:
         self._response: trio.Event | None = None
 
     async def probe(self) -> None:
-        """Wait until the event loop has run a callback. At most one is ever queued there."""
+        """Wait until the application's event loop runs a callback. Concurrent probes share one."""
         if self._response is None:
             self._response = trio.Event()
             self.ping(self._respond)

@@ -36,7 +36,7 @@ class LoopBlocked(msgspec.Struct, frozen=True):
     seconds: float
     handler: str
     line: str
-    """The last line at which the handler was sampled, as `FILE:LINE`."""
+    """The source line that the handler was executing when last sampled, as `FILE:LINE`."""
     advice: str = "define it with `def` so that it runs in a thread"
 
 
@@ -56,7 +56,7 @@ class BlockedLoopDetector:
         self._beat = 0.0
         """The time of the event loop's last heartbeat."""
         self._culprit = ("", "")
-        """The name and line of the handler that has been blocking the loop since then."""
+        """The name and source line of the handler blocking the loop since the last heartbeat."""
 
     async def run(self) -> None:
         """Monitor the current event loop until cancelled."""

@@ -42,22 +42,26 @@ from microos._portal.proxy import (
 from microos._portal.threads import BlockingFrontEnd
 
 BATCH_THRESHOLD = 4
-"""With at least this many requests in flight, wake-ups of the application are batched."""
+"""The number of in-flight requests at which wake-ups of the application's loop are batched."""
 
 CANCEL_TIMEOUT = 5.0
-"""Seconds that a call waits for the cleanup of a cancelled coroutine, which may never end. No lease
-depends on this (`_portal/activity.py`), and the wait ends with a shutdown's grace period."""
+"""Seconds to wait for a cancelled coroutine to finish its cleanup, which could otherwise hang
+forever. Leases don't rely on this wait (see `_portal/activity.py`), and during shutdown it is cut
+short when the grace period expires.
+"""
 
 CANCELLATION_WINDOW = 0.1
-"""Seconds within which another cancellation counts as part of the first. `asyncio.run` cancels a
-task again if the main task has cancelled it without waiting, and that must not abandon data."""
+"""Repeated cancellations within this many seconds are treated as one. `asyncio.run` cancels a task
+a second time if the main task cancelled it without awaiting it, and that must not abort a graceful
+shutdown and lose data.
+"""
 
 
 class LoopMailbox:
     """Queues functions for an event loop, waking it only once per batch.
 
     Args:
-        wake: Schedules one function in the event loop.
+        wake: A function that schedules a callback in the event loop.
     """
 
     def __init__(self, wake: Callable[[Callable[[], None]], object]) -> None:
@@ -66,7 +70,7 @@ class LoopMailbox:
         self._is_woken = False
 
     def post(self, function: Callable[[], object]) -> None:
-        """Schedule a function that must not raise. Call this from the node's thread."""
+        """Schedule a function, which must not raise. Call this method from the node's thread."""
         self._waiting.append(function)
         if not self._is_woken:
             self._is_woken = True
@@ -101,10 +105,11 @@ async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any])
 
 
 def _unshare(loop: Any) -> None:
-    """Give a forked child's inherited event loop its own selector.
+    """Replace the selector of an event loop that a forked child process has inherited.
 
-    Parent and child share one epoll instance. When the child exits, `asyncio.run` would unregister
-    the wake-up socket for both, and the parent would never see another result from its node.
+    Parent and child would otherwise share one epoll instance. When the child exits, `asyncio.run`
+    would unregister the wake-up socket for both processes, and the parent would never receive
+    another result from its node.
     """
     loop._selector = selectors.DefaultSelector()
     loop._ssock.close()
@@ -157,7 +162,7 @@ class AsyncioFrontEnd(FrontEnd):
         """Run a handle's coroutine and return its result.
 
         Args:
-            submit: Runs the parts that belong in the node's thread.
+            submit: Runs the steps of the coroutine that must execute in the node's thread.
         """
         submit = submit or self._submit
         if not runs_in_caller(coroutine):
@@ -186,7 +191,7 @@ class AsyncioFrontEnd(FrontEnd):
     def send(
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
-        """Start a coroutine in the node's thread, and return the request and a future for it."""
+        """Start a coroutine in the node's thread. Return the request and a completion future."""
         if asyncio.get_running_loop() is not self._loop:
             coroutine.close()
             raise RuntimeError(
@@ -208,7 +213,7 @@ class AsyncioFrontEnd(FrontEnd):
         return self._threads.run_now(function)
 
     def to_node(self, argument: Any) -> Any:
-        """Wrap an async iterator so that the node can read it. Other arguments pass through."""
+        """Wrap an async iterator for use by the node. Other arguments are returned unchanged."""
         if hasattr(argument, "__aiter__"):
             return ForeignIterator(partial(self._drain, argument))
         return argument
@@ -262,7 +267,7 @@ class _AsyncioCall:
     """A coroutine function that runs in the application's event loop on behalf of a node task.
 
     Args:
-        portal: Reports completion to the node's thread.
+        portal: The portal through which completion is reported to the node's thread.
     """
 
     def __init__(
@@ -300,7 +305,8 @@ class _AsyncioCall:
             running = forks.exit_if_forked(self._function)
             return await (running if self._jobs is None else self._jobs.watch(running))
         except SystemExit as error:
-            # A handler must not exit the event loop, but a signal that interrupts it still has to.
+            # A handler calling `sys.exit` must not stop the event loop, but a `SystemExit` raised
+            # by a signal handler still has to.
             if _came_from_signal_handler(error):
                 self._is_cancelled_by_application = True
                 self._loop.call_soon(sys.exit, error.code)
@@ -308,7 +314,7 @@ class _AsyncioCall:
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs it if the node has stopped waiting.
+            task.exception()  # Avoid asyncio's "exception was never retrieved" warning.
         elif task.cancelling() and not self._is_cancelled_by_node:
             self._is_cancelled_by_application = True
         if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
@@ -358,8 +364,8 @@ def _resolve(future: asyncio.Future[None]) -> None:
 class AsyncioBlock(HeldBlock):
     """Keeps one of the node's context managers open during an `async with` block.
 
-    If the node's side exits first, the application's block is cancelled and then raises the node's
-    exception, much as `asyncio.timeout` raises `TimeoutError`.
+    If the node's context manager exits first, the application's block is cancelled and then raises
+    the exception from the node, much as `asyncio.timeout` raises `TimeoutError`.
     """
 
     _is_in_block = _was_interrupted = False
@@ -385,7 +391,7 @@ class AsyncioBlock(HeldBlock):
             raise
         self._is_in_block = True
         if self._ended.done():
-            self._held.result()  # It exited before this task was resumed.
+            self._held.result()  # The context manager exited before this task resumed.
         return self._convert(value)
 
     def _on_entered(self, value: Any, end: Callable[[], None]) -> None:
@@ -405,13 +411,13 @@ class AsyncioBlock(HeldBlock):
             self._task.cancel()
 
     def _begin_exit(self) -> None:
-        """Start exiting the node's context manager. `__aexit__` waits for that to finish."""
+        """Start exiting the node's context manager. `__aexit__` waits for the exit to complete."""
         self._is_in_block = False
         super()._begin_exit()
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
-            return  # The block belongs to the parent, and the node's thread exists only there.
+            return  # This is a forked child, and the node's thread only exists in the parent.
         self._begin_exit()
         abort = None if self._abort is None else partial(self._abort, self._value)
         cancellation = await _wait_shielded(self._ended, abort)
@@ -430,16 +436,18 @@ class AsyncioBlock(HeldBlock):
 async def _wait_shielded(
     future: asyncio.Future[None], abort: Callable[[], None] | None = None
 ) -> asyncio.CancelledError | None:
-    """Wait for a future even if this task is cancelled, and return the cancellation, if any.
+    """Wait for a future, deferring cancellation. Return the `CancelledError`, if there was one.
 
-    Callers must re-raise that very exception, because anyio recognizes its own by the message.
+    Callers must re-raise that same exception object, because anyio identifies its own cancellations
+    by their message.
 
     Args:
         abort: Called if a cancellation arrives after `CANCELLATION_WINDOW`.
     """
     cancellation, loop = None, future.get_loop()
     started = loop.time()  # det: the application's event loop
-    # A cancelled anyio scope cancels every wait again, which would turn this into a busy loop.
+    # Shield the wait from anyio, whose cancelled scopes cancel every subsequent `await` and would
+    # turn this into a busy loop.
     anyio = sys.modules.get("anyio")
     with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
         while not future.done():
@@ -481,11 +489,11 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
         return self
 
     async def __anext__(self) -> Any:
-        """Return the next item. An item that arrives during a cancellation is kept for later."""
+        """Return the next item. If this is cancelled, an item in transit is saved for later."""
         return await self._front_end.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Return the previous request's result if it has one, or else run the coroutine."""
+        """Return the result left over from a cancelled read, or else run the coroutine."""
         front_end = self._front_end
         is_sent = False
         try:

@@ -1,9 +1,9 @@
 """Finds the threads that a cancelled asyncio task leaves running.
 
 Cancelling a task that awaits `asyncio.to_thread` or `run_in_executor` doesn't stop the thread, so
-the task's lease must outlast it. asyncio has no public way to reach such a job, but the callback
-that propagates cancellation holds a reference to it. That callback is removed once the future is
-cancelled, so jobs have to be recorded beforehand.
+any lease that the task holds must be kept until the thread finishes. asyncio has no public API for
+accessing such an executor job, but the callback that propagates cancellation holds a reference to
+it. That callback is removed once the future is cancelled, so jobs have to be recorded beforehand.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ T = TypeVar("T")
 
 
 class ExecutorJobs:
-    """The executor jobs that one task of an activity awaits. Use it in that task's event loop."""
+    """Tracks the executor jobs that an asyncio task awaits. Only use it in that task's loop."""
 
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
         self._jobs: dict[asyncio.Future[Any], Future[Any]] = {}
-        """The jobs, keyed by the asyncio future that wraps each one."""
+        """The executor jobs, keyed by the asyncio future that wraps each one."""
 
     @coroutine
     def watch(self, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
@@ -51,14 +51,15 @@ class ExecutorJobs:
                 step, value = running.throw, error
 
     def add_child_task_jobs(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Record the jobs behind `gather`, `wait_for` or a task group. Cost: O(tasks)."""
+        """Record executor jobs awaited via `gather`, `wait_for` or task groups. Cost: O(tasks)."""
         for task in asyncio.all_tasks(loop):
             self._add(getattr(task, "_fut_waiter", None))
 
     def after_abandoned(self, callback: Callable[[], object]) -> None:
-        """Call `callback`, in any thread, once the jobs whose wait was cancelled have ended.
+        """Call `callback` once all abandoned executor jobs have finished. It may run in any thread.
 
-        A job that is still awaited belongs to a background task, and may never end.
+        A job is abandoned if the `await` on it was cancelled. Jobs that are still being awaited are
+        ignored, because they belong to background tasks and may never finish.
         """
         jobs = [job for waiter, job in self._jobs.items() if waiter.cancelled()]
 

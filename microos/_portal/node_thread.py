@@ -80,7 +80,7 @@ class NodeThread:
         """Cancel the node's context manager. Call this from another thread."""
         self._has_begun.wait()
         if self._token is not None:
-            with suppress(trio.RunFinishedError):  # It has already exited.
+            with suppress(trio.RunFinishedError):  # The node's event loop has already exited.
                 self._token.run_sync_soon(self._scope.cancel)
 
     def result(self) -> None:

@@ -2,16 +2,17 @@
 
     application ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ application
 
-Waking the thread costs several times as much as a request, so each wake-up drains the whole inbox,
-which amortizes that cost under load.
+Waking the thread costs several times as much as running a request, so each wake-up drains the whole
+inbox, which amortizes that cost under load.
 
 The worker that is waiting on the pipe promotes another to take its place and then runs the first
 request itself (the leader/followers pattern). Compared with spawning a task per request, this
 halves the latency of a lone request, from 80 µs to 37 µs.
 
-The portal doesn't limit the requests in flight. Each belongs to a task or thread that is waiting
-for it, and some, such as watches, wait indefinitely, so a limit here would block the very requests
-that end them. Limits are enforced behind the portal, where each request's deadline is known.
+The portal doesn't limit the number of requests in flight. Each one belongs to a task or thread that
+is waiting for it, and some, such as watches, wait indefinitely, so a limit here could block the
+requests that would unblock them. Limits are instead enforced inside the node, where each request's
+deadline is known.
 
 Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 """
@@ -83,7 +84,7 @@ class PortalRequest:
             self._finish()
 
     def reject(self) -> None:
-        """Finish the request without running it, because the node has stopped."""
+        """Fail the request without running it, because the node has stopped."""
         if self._state is not NEW:
             return
         self._state = REJECTED
@@ -101,7 +102,7 @@ class PortalRequest:
     def cancel_here(self) -> None:
         """Cancel the request from the node's thread."""
         if self._scope is not None:
-            self._state = CANCELLED  # Overwritten if it completes anyway.
+            self._state = CANCELLED  # Overwritten if the coroutine completes anyway.
             self._scope.cancel()
         elif self._state is NEW:
             self._state = CANCELLED
@@ -110,7 +111,7 @@ class PortalRequest:
 
     @property
     def was_cancelled(self) -> bool:
-        """Whether `cancel` ended the request before it produced a result."""
+        """Whether the request was cancelled before it produced a result."""
         return self._state is CANCELLED
 
     def result(self) -> Any:
@@ -131,7 +132,7 @@ def interruption_error(state: str) -> MicroosError:
     """Return the error for a request that ended in `state` without a result."""
     if state is REJECTED:
         return NoQuorumError(
-            "the node has stopped, so nothing was done; open a node again", reason="stopped"
+            "the node has stopped, so the operation was not run; open a new node", reason="stopped"
         )
     if state is CANCELLED:
         return UncertainError(
@@ -149,10 +150,12 @@ Item = PortalRequest | Callable[[], object]
 
 
 class Portal:
-    """The entry point into the node's thread. Create it there; it starts on the first request.
+    """The entry point through which other threads submit work to the node's thread.
+
+    It must be created in the node's thread. Its worker tasks start when the first request arrives.
 
     Args:
-        spawn: Starts a task alongside the node, or returns False if the node has stopped.
+        spawn: Starts a background task in the node, or returns False if the node has stopped.
     """
 
     def __init__(self, spawn: Callable[[Callable[[], Awaitable[None]]], bool]) -> None:
@@ -164,14 +167,14 @@ class Portal:
         self._inbox: deque[Item] = deque()
         self._is_woken = False
         self.has_ended = False
-        """Whether the node has stopped, so that requests are rejected."""
+        """Whether the node has stopped. If so, new requests are rejected."""
         self._pipe_reader = self._pipe_writer = -1
         self._idle: deque[trio.lowlevel.Task] = deque()
         self._nursery: trio.Nursery
         self._cleanups: dict[trio.CancelScope, None] | None = {}
-        """The cancel scopes of pending `wait_for_cleanup` calls, or None once abandoned."""
+        """The cancel scopes of pending `wait_for_cleanup` calls; None after `abandon_cleanups`."""
 
-    # In other threads.
+    # Called from other threads.
 
     def send(
         self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]
@@ -212,7 +215,10 @@ class Portal:
             )
 
     def post(self, item: Item) -> None:
-        """Schedule a request or a non-raising function. A stopped node rejects requests."""
+        """Schedule a request or a function in the node's thread.
+
+        Functions must not raise. If the node has stopped, requests are rejected.
+        """
         self._inbox.append(item)
         if self.has_ended:
             self._reject_all()
@@ -242,7 +248,7 @@ class Portal:
                 with suppress(trio.RunFinishedError):
                     self._token.run_sync_soon(item)
 
-    # In the node's thread.
+    # Called in the node's thread.
 
     def _begin(self) -> None:
         if not self._spawn(self._run):
@@ -251,7 +257,8 @@ class Portal:
     async def _run(self) -> None:
         """Run requests until cancelled."""
         self._pipe_reader, self._pipe_writer = os.pipe()
-        # Closing the pipe any earlier could let another thread write to a reused descriptor.
+        # Only close the pipe on garbage collection. Otherwise another thread could write to the
+        # file descriptor after it had been reused.
         finalize(self, _close, self._pipe_reader, self._pipe_writer)
         os.write(self._pipe_writer, b"\0")  # A request is already waiting.
         try:
@@ -288,7 +295,7 @@ class Portal:
             self._hand_over(function)
 
     async def _work(self, item: Item | None) -> None:
-        """Run requests and functions. An item of None means taking over the wait on the pipe."""
+        """Run requests and functions. If the item is None, wait on the pipe for new ones."""
         while True:
             with trio.CancelScope() as scope:
                 while True:
@@ -301,13 +308,13 @@ class Portal:
                     if len(self._idle) >= IDLE_WORKERS_MAX:
                         return
                     item = await self._wait_for_work()
-            # The request was cancelled, so its scope can't be reused.
+            # The request was cancelled, so loop around to create a fresh cancel scope.
             if len(self._idle) >= IDLE_WORKERS_MAX:
                 return
             item = await self._wait_for_work()
 
     async def _wait_for_work(self) -> Item | None:
-        """Wait for a request from another worker, or for None to take over the pipe."""
+        """Wait until this idle worker is assigned a request, or None to listen on the pipe."""
         task = trio.lowlevel.current_task()
         self._idle.append(task)
 
@@ -342,7 +349,7 @@ class Portal:
         return mine
 
     def _hand_over(self, request: Item | None) -> None:
-        """Have another worker run a request or, given None, wait on the pipe."""
+        """Pass a request to another worker. Passing None makes that worker listen on the pipe."""
         if self._idle:
             trio.lowlevel.reschedule(self._idle.pop(), outcome.Value(request))
         else:

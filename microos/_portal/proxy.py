@@ -33,13 +33,14 @@ class Adapter(Protocol):
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs an application function in the right thread.
+        """Return an async function that runs an application function in the appropriate thread.
 
         Args:
-            is_handler: Whether it counts toward `rpc.threads`. Middleware must not, because it
-                waits for a handler.
-            has_streams: Whether to use the separate thread pool for streams, whose pace is set by
-                the caller and which could otherwise starve the other handlers.
+            is_handler: Whether the function counts toward the `rpc.threads` limit. Middleware must
+                not count, because it holds its thread while waiting for the handler.
+            has_streams: Whether to use the separate thread pool for streaming handlers. These run
+                for as long as the caller keeps the stream open, and could otherwise starve other
+                handlers.
         """
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
@@ -52,11 +53,11 @@ class Adapter(Protocol):
         """Run a synchronous function in the application's thread and return its result."""
 
     def ping(self, respond: Callable[[], None]) -> None:
-        """Call `respond` in the node's thread once the application's event loop has had a turn."""
+        """Schedule a callback in the application's loop that calls `respond` in the node's loop."""
 
 
 class SameLoopAdapter:
-    """The trivial adapter, for an application that shares the node's event loop."""
+    """The no-op adapter for applications that share the node's event loop."""
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
@@ -88,7 +89,7 @@ def adapt_middleware(function: Callable[..., Any], adapter: Adapter) -> Callable
 
 
 class FrontEnd(Adapter, Protocol):
-    """Lets one front end use the handles of a node that runs in another thread."""
+    """The interface through which an application uses a node that runs in another thread."""
 
     check_process: Callable[[], None]
     """See `Portal.check_process`."""
@@ -116,16 +117,17 @@ class ForeignIterator:
     """An application iterator that the node can read from its own thread.
 
     Args:
-        drain: Called with `convert` and `send`. It iterates in a single application task or thread,
-            so that a generator keeps its context variables and cancel scopes from one item to the
-            next. Each item is converted there, and then sent in the node's thread.
+        drain: A function that consumes the iterator, given `convert` and `send` callbacks. It
+            iterates in a single application task or thread, so that a generator keeps its context
+            variables and cancel scopes from one item to the next. Each item is converted in that
+            task or thread, and then sent from the node's thread.
     """
 
     def __init__(self, drain: Callable[[Callable[[Any], Any], Send], Awaitable[None]]) -> None:
         self.drain = drain
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        """Mark this as a stream argument."""
+        """Always raise. This method only exists so that the object is detected as a stream."""
         raise TypeError("an iterator can only be passed to an endpoint that takes a stream")
 
 
@@ -137,7 +139,7 @@ def to_application(value: Any, front_end: FrontEnd) -> Any:
 
 
 class Proxy:
-    """Stands in for a handle in another thread."""
+    """Forwards attribute access and method calls to a handle that lives in the node's thread."""
 
     def __init__(self, handle: Handle, front_end: FrontEnd) -> None:
         self._handle = handle
@@ -163,7 +165,7 @@ class Proxy:
 
 def make_proxy(base: type[Proxy], handle: Handle, front_end: FrontEnd) -> Proxy:
     """Return a proxy that looks like its handle in `help()` and in Python's own error messages."""
-    classes: Any = (base, type(handle))  # mypy doesn't consider them hashable.
+    classes: Any = (base, type(handle))  # mypy doesn't consider these classes hashable.
     return _proxy_class(*classes)(handle, front_end)
 
 
@@ -180,11 +182,14 @@ def _proxy_class(base: type[Proxy], kind: type[Handle]) -> type[Proxy]:
 
 
 class _MethodStub:
-    """Documents a handle's method on the proxy class, while instances use `Proxy.__getattr__`."""
+    """A descriptor that makes a handle's method visible to `help()` on the proxy class.
+
+    Access through an instance is delegated to `Proxy.__getattr__`.
+    """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
-        # The wrapper hides `async`, which would be wrong for threads.
+        # Wrap the method so that `help()` doesn't show it as `async` in the blocking API.
         self._stub = functools.wraps(function)(lambda: None)
 
     def __get__(self, proxy: Proxy | None, owner: type) -> Any:
@@ -199,10 +204,11 @@ def handle_of(value: Any) -> Any:
 def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]:
     """Wrap a handle's method so that the application can call it."""
     function = method.__func__
-    # Calling an `async def` function only creates a coroutine.
+    # Calling an `async def` function is safe in any thread, since that only creates a coroutine.
     is_safe_here = iscoroutinefunction(function) or is_thread_safe(function)
     parameters = signature(method).parameters
-    # Only `call` takes a stream. Other methods receive iterators unchanged, as they do under trio.
+    # Only `Node.call` accepts a stream argument. Other methods receive iterators unchanged, as they
+    # do under trio.
     takes_stream = "callee" in parameters
 
     @functools.wraps(method)
@@ -225,14 +231,14 @@ class RunningBlock(Protocol):
     """One of the node's context managers, held open on behalf of the application."""
 
     def cancel(self) -> None:
-        """Cancel the node's side of the block."""
+        """Cancel the task that holds the context manager open in the node's thread."""
 
     def result(self) -> None:
-        """Raise the exception that it exited with, if any. Only call this after it has exited."""
+        """Re-raise the context manager's exception, if any. Only valid after it has exited."""
 
 
 def attach_failure_note(block: RunningBlock, error: BaseException) -> None:
-    """If the node's side of a block failed, attach that to the application's exception."""
+    """If the node's context manager failed, add a note about it to the application's exception."""
     try:
         block.result()
     except ShutdownError as failure:
@@ -242,20 +248,23 @@ def attach_failure_note(block: RunningBlock, error: BaseException) -> None:
 
 
 OnEntered = Callable[[Any, Callable[[], None]], None]
-"""Called in the node's thread with the result of `__aenter__` and a function that exits."""
+"""A callback that runs in the node's thread once a context manager has been entered. It receives
+the result of `__aenter__` and a function that triggers the exit.
+"""
 
 StartBlock = Callable[[OnEntered, Callable[[], None]], RunningBlock]
-"""Enters one of the node's context managers. The second argument is called in the node's thread
-once it has exited.
+"""A function that enters one of the node's context managers. Its second argument is a callback that
+runs in the node's thread once the context manager has exited.
 """
 
 
 class HeldBlock:
-    """Keeps one of the node's context managers open while the application's block runs.
+    """Keeps one of the node's context managers open while the application's `with` block runs.
 
     Args:
-        convert: Converts the result of `__aenter__` for the application.
-        abort: Called with that result if the application is interrupted while waiting for the exit.
+        convert: Converts the result of `__aenter__` for use by the application.
+        abort: Called with the result of `__aenter__` if the application is interrupted while
+            waiting for the context manager to exit.
     """
 
     def __init__(
@@ -279,7 +288,7 @@ class HeldBlock:
 
 
 async def run_block(manager: Any, entered: OnEntered) -> None:
-    """Enter one of the node's context managers, and stay inside until asked to exit."""
+    """Enter one of the node's context managers, and keep it open until asked to exit."""
     ended, token = trio.Event(), trio.lowlevel.current_trio_token()
 
     def end() -> None:

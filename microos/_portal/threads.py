@@ -59,7 +59,7 @@ STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
 
 _no_limit = trio.CapacityLimiter(inf)
-"""The limiter for functions submitted by waiting threads, which already bound their number."""
+"""An unbounded limiter for jobs that don't count toward the handler thread pool."""
 
 
 class _ThreadJob:
@@ -71,11 +71,11 @@ class _ThreadJob:
         self._is_running = False
         self.is_abandoned = False
         self.ended = trio.Event()
-        """Set when an abandoned function has finished."""
+        """Set when the function finishes after its job has been abandoned."""
         self.on_end: list[Callable[[], None]] = []
         """Callbacks to run in the node's thread when an abandoned function has finished."""
         self.abandoned_at = inf
-        """When the job was abandoned, on trio's clock."""
+        """The time on trio's clock at which the job was abandoned because of a cancellation."""
         self._event_loop = trio.lowlevel.current_trio_token()
         self._activity = current_activity.get()
         if self._activity is not None:
@@ -83,7 +83,8 @@ class _ThreadJob:
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Run the function. Called in the worker thread."""
-        # Each thread sets its own flag before reading the other's, so at least one sees both.
+        # This can race with `abandon`. Each thread sets its own flag before reading the other's, so
+        # at least one of them sees both flags set.
         self._is_running = True
         try:
             return None if self.is_abandoned else function()
@@ -104,13 +105,13 @@ class _ThreadJob:
             self.on_end.pop()()
 
     def begin(self, request: PortalRequest) -> None:
-        """Register a request that the function has made. Called in the worker thread."""
+        """Register a portal request made by the function. Called in the worker thread."""
         self.requests[request] = None
         if self.is_abandoned:
             request.cancel()
 
     def abandon(self) -> None:
-        """Cancel the function's current and future requests, so that it exits soon."""
+        """Cancel the function's current and future portal requests, so that it exits soon."""
         self.is_abandoned = True
         self.abandoned_at = trio.current_time()
         for request in list(self.requests):
@@ -127,7 +128,7 @@ _abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", defa
 
 
 def after_abandoned(function: Callable[[], None]) -> None:
-    """Call `function` now, or when the thread that this task has abandoned returns."""
+    """Call `function` once this task's abandoned thread finishes, or now if there is none."""
     job = _abandoned.get()
     if job is None or job.ended.is_set():
         function()
@@ -208,8 +209,8 @@ class BlockingFrontEnd(FrontEnd):
         if self.is_in_event_loop():
             coroutine.close()
             raise RuntimeError(
-                "this node would block the application's event loop; in `async def` functions, "
-                "use microos.current_node() and await its methods"
+                "the blocking API would block the application's event loop; in `async def` "
+                "functions, use microos.current_node() and await its methods"
             )
         if not runs_in_caller(coroutine):
             return self._run(coroutine, -1)
@@ -268,12 +269,12 @@ class BlockingFrontEnd(FrontEnd):
         if trio.lowlevel.in_trio_run():
             coroutine.close()
             raise RuntimeError(
-                "this node would block the event loop that it runs in; use the node of "
-                "`microos.open`, or call it in a thread"
+                "this call would block the trio event loop; use the node returned by "
+                "`microos.open`, or make the call from a worker thread"
             )
 
     def to_node(self, argument: Any) -> Any:
-        """Wrap an iterator so that the node can read it. Other arguments pass through."""
+        """Wrap an iterator for use by the node. Other arguments are returned unchanged."""
         if hasattr(argument, "__next__"):
             return ForeignIterator(partial(self._drain, argument))
         return argument
@@ -290,7 +291,7 @@ class BlockingFrontEnd(FrontEnd):
     # Called by the node.
 
     def ping(self, respond: Callable[[], None]) -> None:
-        respond()  # There is no event loop, and a busy thread says nothing about the others.
+        respond()  # There is no event loop to probe, and one busy thread doesn't stall others.
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return await _run_in_thread(function, _no_limit)
@@ -321,7 +322,7 @@ class BlockingFrontEnd(FrontEnd):
 
 
 def _exit_if_forked(function: Callable[[], Any]) -> Any:
-    """Call a function. A child that it forks exits afterwards instead of idling in the pool."""
+    """Call a function. If it forks, exit the child on return so it doesn't idle in the pool."""
     parent = forks.process
     try:
         return function()
@@ -337,8 +338,8 @@ async def _run_in_thread(
 ) -> Any:
     """Run a function in a worker thread.
 
-    Threads can't be cancelled, so after a cancellation we make every use of the node in that thread
-    fail instead.
+    Threads can't be cancelled. Instead, once the calling task is cancelled, any node operation that
+    the thread attempts raises an error.
     """
     job = _ThreadJob()
 
@@ -346,9 +347,11 @@ async def _run_in_thread(
         _job.set(job)
         try:
             return job.run(partial(_exit_if_forked, function)), None
-        except Exception as error:  # trio would assign its traceback, which a frozen class forbids.
+        # Return the error instead of raising it, because trio would set its `__traceback__`, which
+        # fails if the exception is a frozen dataclass.
+        except Exception as error:
             return None, error
-        except BaseException as error:  # It would crash the node.
+        except BaseException as error:  # A `BaseException` would crash the node.
             raise RuntimeError(f"a function in a thread raised {error!r}") from error
 
     try:
@@ -375,8 +378,8 @@ class ThreadBlock(HeldBlock):
     def __enter__(self) -> Any:
         if trio.lowlevel.in_trio_run():
             raise RuntimeError(
-                "a blocking node would block this event loop; use microos.open, or open it in a "
-                "thread"
+                "the blocking API would block this event loop; use microos.open instead, or open "
+                "the node in a worker thread"
             )
         self._process = forks.process
         self._updates: SimpleQueue[tuple[Any, Callable[[], None]] | None] = SimpleQueue()
@@ -384,8 +387,9 @@ class ThreadBlock(HeldBlock):
         held = self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
-        # A handler's deadline cancels the wait to enter, but not the block: the thread keeps
-        # running, so a lock must stay held until the thread leaves it.
+        # The handler's deadline may cancel the wait to enter the context manager, but must not
+        # force an exit from it. The thread keeps running, so a lock has to stay held until the
+        # thread leaves the `with` block.
         job = _job.get()
         if job is not None and isinstance(held, PortalRequest):
             job.begin(held)
@@ -409,7 +413,7 @@ class ThreadBlock(HeldBlock):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:
-            return  # The block belongs to the parent, and the node's thread exists only there.
+            return  # This is a forked child, and the node's thread only exists in the parent.
         self._begin_exit()
         try:
             self._updates.get()

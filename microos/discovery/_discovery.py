@@ -34,13 +34,13 @@ from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 
 RECENT_DEATH_WINDOW = 60.0
-"""Seconds for which `_count_recent` keeps counting the instances of a dead node."""
+"""Seconds after a node's death during which `_count_recent` still counts its instances."""
 
 HISTORY_RETENTION = 3600.0
 """Seconds for which `Discovery.history` retains a change."""
 
 STATES = ("alive", "suspect", "unreachable")
-"""The instance states, in listing order."""
+"""The possible instance states, in the order in which instances are sorted."""
 
 
 class Instance(msgspec.Struct, frozen=True):
@@ -58,26 +58,26 @@ class Instance(msgspec.Struct, frozen=True):
     version: str
     """The version that the instance announces."""
     node: str
-    """The ID of the node that runs it."""
+    """The ID of the node that runs the instance."""
     name: str
-    """The name of the node that runs it."""
+    """The name of the node that runs the instance."""
     address: str
-    """Where it listens, as `HOST:PORT`."""
+    """The address that the instance listens on, as `HOST:PORT`."""
     labels: Mapping[str, str]
-    """Its labels, as a read-only mapping."""
+    """The instance's labels, as a read-only mapping."""
     endpoints: tuple[str, ...]
-    """The function names of its RPC endpoints, excluding internal ones."""
+    """The function names of the instance's RPC endpoints, excluding internal endpoints."""
     state: str
-    """`alive`, `suspect` or `unreachable`. Instances that aren't alive are only called as a last
-    resort. An instance is unreachable while this node has lost contact with it and most other
-    members (see `Discovery.is_stale`).
+    """The instance's state: `alive`, `suspect` or `unreachable`. Instances that aren't alive are
+    only called as a last resort. `unreachable` means that this node has lost contact with both the
+    instance and most other members (see `Discovery.is_stale`).
     """
     subscriptions: tuple[Subscription, ...] = ()
-    """Its subscriptions to transient messages."""
+    """The instance's subscriptions to transient (non-durable) messages."""
     health: Health = "passing"
-    """The worst state among its health checks, or `critical` if it is unreachable."""
+    """The worst status among the instance's health checks, or `critical` if it is unreachable."""
     zone: str = ""
-    """The zone of its node (the `ring.zone` setting)."""
+    """The zone of the instance's node, from its `ring.zone` setting."""
 
     @property
     def url(self) -> str:
@@ -86,7 +86,7 @@ class Instance(msgspec.Struct, frozen=True):
 
     @property
     def reachable(self) -> bool:
-        """Whether its node is alive or merely suspect."""
+        """Whether the instance's state is `alive` or `suspect`, as opposed to `unreachable`."""
         return self.state != "unreachable"
 
 
@@ -102,13 +102,13 @@ class InstanceChange(msgspec.Struct, frozen=True):
     """
 
     kind: Literal["created", "changed", "removed"]
-    """What happened to the instance."""
+    """Whether the instance was created, changed or removed."""
     service: str
     """The service name."""
     name: str
     """The name of the instance's node."""
     time: float
-    """When this node learned of the change, in Unix time."""
+    """The Unix time at which this node learned of the change."""
     before: Instance | None
     """The instance before the change, or None if it was created."""
     after: Instance | None
@@ -133,17 +133,19 @@ class Heartbeat(msgspec.Struct, frozen=True):
     name: str
     """The other node's name."""
     state: str
-    """Its membership state: `alive`, `suspect`, `dead` or `left`."""
+    """The other node's membership state: `alive`, `suspect`, `dead` or `left`."""
     time: float
-    """When this node last received gossip from it, or else first learned of it, in Unix time."""
+    """The Unix time of the last gossip message from the other node. If none has been received, this
+    is the time at which that node was discovered.
+    """
 
 
 class InstanceChanges(ClosableIterator[InstanceChange]):
     """An async iterator over the changes to one service's instances.
 
-    Don't instantiate this class; use `Discovery.subscribe`. It compares the latest instances with
-    those that it last reported instead of queueing changes, so a slow reader sees them coalesced.
-    Cancelling a read doesn't lose a change.
+    Don't instantiate this class; use `Discovery.subscribe`. Instead of queueing changes, the
+    iterator compares the current instances with those it last reported, so a slow reader receives
+    coalesced changes. Cancelling a read doesn't lose a change.
 
     Example:
         >>> async with node.discovery.subscribe("billing") as changes:
@@ -157,7 +159,7 @@ class InstanceChanges(ClosableIterator[InstanceChange]):
         self._watch = watch
         self._clock = clock
         self._known: tuple[Instance, ...] | None = None
-        """The instances once all of `_pending` is applied, or None before the first read."""
+        """The instances as of the last change in `_pending`, or None before the first read."""
         self._pending: deque[InstanceChange] = deque()
 
     async def _acquire(self) -> Release:
@@ -215,7 +217,7 @@ class Discovery(Handle):
         self._services_by_member: dict[
             str, tuple[GossipMember, tuple[tuple[Instance, ServiceRecord], ...]]
         ] = {}
-        """The last seen state and the services of each member, keyed by node ID."""
+        """The last seen membership record and the decoded services of each member, by node ID."""
         self._records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         self._snapshot: _Snapshot = MappingProxyType({})
         self._listed: Mapping[str, tuple[ServiceRecord, ...]] = {}
@@ -223,10 +225,10 @@ class Discovery(Handle):
         """Caches each service's `_count_recent` result, with its expiry time."""
         self._watches = WatchRegistry()
         self._history: deque[InstanceChange] = deque(maxlen=limits.INSTANCE_CHANGES_MAX)
-        """The changes of the last hour, oldest first."""
+        """Recent instance changes, oldest first."""
         self._self_preservation = SelfPreservation(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
-        """Cancels the `_rebuild` that is scheduled for when a retained member expires."""
+        """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
         self._malformed = 0
         """The number of malformed records and schemas received from other nodes."""
         kernel.members.on_change(self._rebuild)
@@ -254,10 +256,11 @@ class Discovery(Handle):
 
         Args:
             service: The service name, 1 to 128 characters long.
-            version: The version to announce. Defaults to an empty string. Calls go to every version
-                unless they select one or the traffic is split.
-            host: The host that the service listens on. Defaults to the node's.
-            port: The port that the service listens on. Defaults to 0, which means the node's.
+            version: The version to announce. Defaults to an empty string. Calls are balanced across
+                all versions, unless the caller requests a specific version or a traffic split
+                applies.
+            host: The host that the service listens on. Defaults to the node's host.
+            port: The port that the service listens on. Defaults to 0, which means the node's port.
             labels: Optional string key-value pairs, which appear in `Instance.labels`.
             endpoints: The names of the service's RPC endpoints, if any.
             schemas: Optional encoded JSON Schemas, keyed by endpoint name.
@@ -312,7 +315,8 @@ class Discovery(Handle):
             service, version, port, labels or {}, endpoints, schemas or {}, subscriptions, host
         )
         try:
-            # A record that peers can't decode would hide all of this node's services from them.
+            # Check that the record decodes, because a malformed one would prevent peers from seeing
+            # any of this node's services.
             decode_record(encode((record,)))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
             raise TypeError(
@@ -329,7 +333,7 @@ class Discovery(Handle):
         self._publish(own)
 
     def withdraw(self, service: str) -> None:
-        """Deregister one of this node's services. Does nothing if it isn't announced.
+        """Deregister one of this node's services. Unknown service names are ignored.
 
         Args:
             service: The service name.
@@ -354,7 +358,7 @@ class Discovery(Handle):
         """Return the known instances of a service, with the live ones first. Thread-safe.
 
         Args:
-            service: The service name. An unknown name gives an empty tuple.
+            service: The service name. If the service is unknown, the result is an empty tuple.
         """
         return self._snapshot.get(service, ())
 
@@ -399,11 +403,11 @@ class Discovery(Handle):
 
         Args:
             service: The service name.
-            endpoint: The function name, without the service.
+            endpoint: The function name, without the service prefix.
 
         Returns:
             A dict with the JSON Schemas `arguments` and `returns` and their shared `$defs`. If
-            instances differ, it comes from the first in `instances` that has a schema.
+            instances announce different schemas, the first one in `instances` order is returned.
 
         Cost:
             Every call decodes the schema, which is at most `limits.SCHEMA_MAX` bytes.
@@ -420,7 +424,8 @@ class Discovery(Handle):
     def is_stale(self) -> bool:
         """Whether this node has lost contact with most members, so its catalog may be out of date.
 
-        The instances on the lost members then stay listed as `unreachable` for up to an hour.
+        In that case, instances on the missing members stay listed as `unreachable` for up to an
+        hour.
         """
         return self._self_preservation.is_stale
 
@@ -432,7 +437,8 @@ class Discovery(Handle):
             service: The service name.
 
         Returns:
-            A `Watch` that yields the current tuple of instances, and the latest after each change.
+            A `Watch` that yields the current tuple of instances, and then an updated tuple whenever
+            the instances change.
         """
         return self._watches.watch(service, lambda: self.instances(service))
 
@@ -443,7 +449,8 @@ class Discovery(Handle):
         if now < expiry:
             return count
         members = self._kernel.members.all()
-        # A dead node may only be partitioned, unless a live one has taken its name or address.
+        # A node declared dead may merely be partitioned, so keep counting it unless a live node has
+        # taken over its name or address.
         live = [member for member in members if member.state <= MemberState.SUSPECT]
         taken = {member.name for member in live} | {member.address for member in live}
         expiries = [
@@ -477,7 +484,7 @@ class Discovery(Handle):
     def history(
         self, service: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
     ) -> list[InstanceChange]:
-        """Return the changes that this node has seen in the last hour, newest first.
+        """Return the instance changes that this node observed in the last hour, newest first.
 
         Args:
             service: If given, only return changes to this service.
@@ -497,13 +504,13 @@ class Discovery(Handle):
     def heartbeats(
         self, node: str = "", *, after: float = 0.0, limit: int = 100, offset: int = 0
     ) -> list[Heartbeat]:
-        """Return when this node last heard from each of the others, most recent first.
+        """Return the latest heartbeat received from each other node, most recent first.
 
-        Every node exchanges gossip with every other in turn, so in a large cluster a healthy node's
-        heartbeat can be minutes old.
+        Each node gossips with its peers in round-robin order, so in a large cluster even a healthy
+        node's heartbeat can be minutes old.
 
         Args:
-            node: If given, only return the node with this ID or name.
+            node: If given, only return the heartbeat of the node with this ID or name.
             after: If given, only return heartbeats after this Unix time.
             limit: The maximum number of heartbeats to return. Defaults to 100.
             offset: The number of heartbeats to skip. Defaults to 0.
@@ -519,7 +526,7 @@ class Discovery(Handle):
         return [each for each in heartbeats if each.time > after][offset : offset + limit]
 
     def _rebuild(self) -> None:
-        """Publish a new snapshot and notify the watchers of changed services."""
+        """Rebuild the service catalog, and notify the watchers of any services that changed."""
         listed: dict[str, list[tuple[Instance, ServiceRecord]]] = {}
         records: dict[bytes, tuple[ServiceRecord, ...]] = {}
         members = self._kernel.members.all()
@@ -535,7 +542,8 @@ class Discovery(Handle):
                 or member.node_id in retained
             ):
                 services = self._decode_services(member, records)
-                # `GossipMember` objects are only replaced when they change, so identity is enough.
+                # A `GossipMember` is only replaced when it changes, so an identity check is
+                # sufficient.
                 last_seen, entries = known.get(member.node_id, (None, ()))
                 if last_seen is not member:
                     health = health_of(member)
@@ -617,7 +625,7 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
 
 
 def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
-    """Return the IDs of the nodes that run a service, or None (all nodes) if it is empty.
+    """Return the IDs of the nodes that run a service, or None (all nodes) if `service` is empty.
 
     Raises:
         ValueError: If no node runs the service.

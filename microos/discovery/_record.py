@@ -1,4 +1,4 @@
-"""The gossiped record in which a node announces its services. It is always replaced in full."""
+"""The gossiped record in which a node announces its services. Updates replace the whole record."""
 
 from typing import Annotated
 
@@ -32,10 +32,10 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     name: _Text
     """The subscription's name, which is unique on its node."""
     patterns: Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)]
-    """The topic patterns that it matches."""
+    """The topic patterns that the subscription matches."""
     group: _Text = ""
-    """The consumer group, of which only one subscriber receives each message. If empty, this
-    subscriber receives every message.
+    """The consumer group. Each message is delivered to only one subscriber in the group. If this is
+    empty, the subscriber receives every message.
     """
 
 
@@ -45,14 +45,14 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
     name: _Text
     version: _Text = ""
     port: int = 0
-    """The port that it listens on, or 0 for the node's own."""
+    """The port that the service listens on, or 0 to use the node's port."""
     labels: dict[_Text, _Text] = {}
     endpoints: Annotated[tuple[_Text, ...], _EndpointCount] = ()
     schemas: Annotated[dict[_Text, _Schema], _EndpointCount] = {}
-    """JSON Schemas, keyed by endpoint name. Not every endpoint has one."""
+    """JSON Schemas, keyed by endpoint name. Endpoints without a schema are omitted."""
     subscriptions: Annotated[tuple[Subscription, ...], _EndpointCount] = ()
     host: _Text = ""
-    """The host that it listens on, or an empty string for the node's own."""
+    """The host that the service listens on, or an empty string to use the node's host."""
 
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]

@@ -7,10 +7,11 @@ more likely than that many crashes, so their instances stay listed as `unreachab
     stale      more than half of the known members are missing
     retained   the missing members, if there are at least 2 and the view is stale
 
-Missing members are also retained until every suspicion is resolved, because the first are declared
-dead before the last are even suspected. After half of the members are back, the rest are retained
-for one more suspicion timeout, since they often follow. Each member is removed an hour after its
-death regardless, so that a lost zone doesn't stay listed forever (Netflix/eureka#941).
+Missing members are also retained until every suspicion is resolved, because during a partition some
+members are declared dead before others are even suspected. Once half of the members are reachable
+again, the rest are retained for one more suspicion timeout, since they are likely to return soon as
+well. Each member is removed an hour after its death regardless, so that a lost zone doesn't stay
+listed forever (Netflix/eureka#941).
 
 A refused connection proves that the process has exited, so such a member never counts as missing.
 """
@@ -26,10 +27,10 @@ from microos.gossip.suspicion import SUSPICION_CEILING_FACTOR, min_timeout
 from microos.settings import GossipSettings
 
 MISSING_MIN = 2
-"""A lone missing member is always removed, because single crashes are common."""
+"""Self-preservation requires this many missing members, because single crashes are common."""
 
 RETENTION_MAX = 3600.0
-"""The longest time for which a dead member is retained, in seconds."""
+"""The maximum time for which a dead member's instances stay listed, in seconds."""
 
 
 class SelfPreservation:
@@ -38,9 +39,9 @@ class SelfPreservation:
     def __init__(self, settings: GossipSettings) -> None:
         self._settings = settings
         self._missing: dict[NodeId, None] = {}
-        """Dead members that still count as missing, however long ago they died."""
+        """Dead members that continue to count as missing, regardless of how long ago they died."""
         self._until = -inf
-        """When to stop retaining the missing members. This is `inf` while the view is stale."""
+        """The time until which missing members are retained, or `inf` while `is_stale` is true."""
         self.is_stale = False
         """Whether most of the known members are missing."""
 

@@ -1,7 +1,8 @@
 """Circuit breakers, which stop calls to a failing instance and then probe for its recovery.
 
-There is one circuit per instance and endpoint. Whereas suspicion (`_pick.py`) reacts to a single
-failure and lasts about a second, a circuit needs more evidence and stays open longer:
+There is one circuit per instance and endpoint. The load balancer (`_pick.py`) avoids an instance
+for about a second after a single failure, whereas a circuit takes repeated failures to open and
+stays open longer:
 
         5 consecutive failures, or half of ≥ 20 calls in 10 s
      closed ───────────────────────────────────────────────────▶ open
@@ -49,7 +50,7 @@ SLOW_START_MIN = 0.1
 """The fraction of its normal traffic that an instance receives when slow start begins."""
 
 PROBE_WAIT = 0.1
-"""The `retry_after` in seconds while a probe is in flight and its outcome is still unknown."""
+"""The `retry_after` delay, in seconds, to report while a probe is still in flight."""
 
 NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
@@ -85,14 +86,14 @@ class Circuit:
         self.probes = 0
         """The number of calls in flight through a half-open circuit."""
         self.until = 0.0
-        """When an open circuit may become half-open. Unused in the other states."""
+        """The time at which an open circuit may become half-open. Unused in the other states."""
         self.closed_at = -math.inf
-        """When the circuit last closed, which is the beginning of slow start."""
+        """The time at which the circuit last closed, which is also when slow start began."""
         self._openings = 0
         self._consecutive = 0.0
         self._successes = 0
         self._half_ends = 0.0
-        """When the current half of the window ends."""
+        """The time at which the current half of the sliding window ends."""
         self._calls = [0.0, 0.0]
         self._failures = [0.0, 0.0]
 
@@ -111,7 +112,7 @@ class Circuit:
         """Return the instance's slow-start weight, between 0.1 and 1."""
         return min(1.0, SLOW_START_MIN + (1 - SLOW_START_MIN) * (now - self.closed_at) / SLOW_START)
 
-    # Events. `begin`, `succeed` and `fail` return whether the state changed.
+    # Call events. `begin`, `succeed` and `fail` return True if the circuit changed state.
 
     def begin(self, now: float) -> bool:
         """Record that a call is being sent."""
@@ -123,12 +124,12 @@ class Circuit:
         return moved
 
     def drop(self) -> None:
-        """Record that a call from this generation ended without an outcome."""
+        """Record that a call sent since the last state change ended without an outcome."""
         if self.state == CircuitState.HALF_OPEN:
             self.probes -= 1
 
     def succeed(self, now: float) -> bool:
-        """Record a successful call from this generation."""
+        """Record the success of a call sent since the last state change."""
         if self.state == CircuitState.CLOSED:
             self._consecutive = 0.0
             if now >= self._half_ends:
@@ -145,7 +146,7 @@ class Circuit:
         return False
 
     def fail(self, now: float, weight: float, random: RandomSource) -> bool:
-        """Record a failed call from this generation.
+        """Record the failure of a call sent since the last state change.
 
         Args:
             weight: The severity relative to an ordinary failure, in (0, 1].
@@ -178,7 +179,7 @@ class Circuit:
         self._calls = [0.0, 0.0]
         self._failures = [0.0, 0.0]
 
-    # The window, in two halves: [current, previous].
+    # The sliding window is stored as two buckets: [current half, previous half].
 
     def _begin_half(self, now: float) -> None:
         width = self._settings.window / 2
@@ -203,7 +204,7 @@ class Circuit:
 
 
 class CircuitPermit:
-    """Permission for one call to pass through a circuit. Only the first outcome counts."""
+    """Permission to send one call through a circuit. Only the first outcome is recorded."""
 
     __slots__ = ("_circuit", "_circuits", "_generation", "_node")
 
@@ -261,14 +262,15 @@ class EndpointCircuits:
 
     @property
     def all_healthy(self) -> bool:
-        """Whether every instance is usable without a penalty. This is the fast path."""
+        """Whether all circuits are closed and past slow start, so that checks can be skipped."""
         return not self._unhealthy
 
     def usable(self, instances: Sequence[Candidate], now: float) -> Sequence[Candidate]:
         """Return the instances that may be called, following the table in the module docstring.
 
         Args:
-            instances: Every instance with the endpoint, since `eject_max` is a fraction of them.
+            instances: All instances that serve the endpoint. The full list is needed because
+                `eject_max` is a fraction of the total.
 
         Cost:
             O(n).
@@ -304,12 +306,12 @@ class EndpointCircuits:
         return penalties
 
     def retry_after(self, instances: Sequence[Candidate], now: float) -> float:
-        """Return the seconds until one of these currently unusable instances can be called."""
+        """Return the number of seconds until any of these instances accepts calls again."""
         circuits = [self._circuits[instance.node_id] for instance in instances]
         return min(c.until - now if c.is_cooling(now) else PROBE_WAIT for c in circuits)
 
     def begin(self, node: str, now: float) -> CircuitPermit:
-        """Record a call to an instance that `usable` returned."""
+        """Record the start of a call to an instance returned by `usable`."""
         circuit = self._circuits.get(node)
         if circuit is None:
             circuit = self._circuits[node] = Circuit(self._settings)
@@ -320,14 +322,14 @@ class EndpointCircuits:
     def report_transition(self, node: str, circuit: Circuit, before: str, now: float) -> None:
         """Emit a `CircuitStateChanged` event."""
         if self._circuits.get(node) is not circuit:
-            return  # The instance left during the call.
+            return  # The instance was removed while the call was in flight.
         self._unhealthy[node] = circuit
         wait = circuit.until - now if circuit.state == CircuitState.OPEN else 0.0
         after = circuit.state
         self._observe(CircuitStateChanged(self._endpoint, node, before, after, wait))
 
     def forget(self, node: str) -> None:
-        """Discard an instance's circuit, and with it the outcomes of its calls in flight."""
+        """Discard an instance's circuit. Outcomes of calls still in flight are ignored."""
         self._circuits.pop(node, None)
         self._unhealthy.pop(node, None)
 

@@ -31,16 +31,16 @@ class RetryBudget:
         self._used = [0] * SLOTS
         self._slot = 0
         self._ends = 0.0
-        """When the current slot ends."""
+        """The time at which the current one-second slot ends."""
 
     def record_call(self, now: float) -> None:
-        """Count one logical call."""
+        """Count one logical call, excluding its retries, toward the budget."""
         if now >= self._ends:
             self._advance(now)
         self._calls[self._slot % SLOTS] += 1
 
     def take(self, now: float, share: float) -> bool:
-        """Withdraw one retry from the budget, and return whether that was possible.
+        """Withdraw one retry from the budget. Return False if the budget is exhausted.
 
         Args:
             share: The number of retries allowed per call, between 0 and 1.
@@ -57,7 +57,7 @@ class RetryBudget:
         return sum(self._used)
 
     def _advance(self, now: float) -> None:
-        """Clear the slots that have expired since the last call."""
+        """Advance the window to `now`, resetting the counters of expired slots."""
         slot = int(now / SLOT_WIDTH)
         if slot > self._slot:
             for passed in range(max(self._slot + 1, slot - SLOTS + 1), slot + 1):

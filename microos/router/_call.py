@@ -6,10 +6,11 @@
                                                                             ▼
                                                                    decode ─▶ result
 
-The deadline is fixed first, from the caller's timeout, the endpoint's or the node's, in that order
-of preference. Deadlines propagate: a call made inside a handler expires at least max(2 ms, 5%)
-before the handler's own deadline, which leaves the handler time to respond. No attempt or backoff
-extends past the deadline, and middleware is cancelled `MIDDLEWARE_GRACE` after it.
+The deadline is computed up front from the call's `timeout` argument, falling back to the endpoint's
+default and then to the node's. Deadlines propagate: a call made inside a handler expires at least
+max(2 ms, 5%) before the handler's own deadline, which leaves the handler time to respond. No
+attempt or backoff extends past the deadline, and middleware is cancelled `MIDDLEWARE_GRACE` after
+it.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ class HandlerDeadline:
 
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
-        """A time on the node's clock. Reset to `inf` when the handler returns, because tasks that
-        it spawned may outlive it.
+        """The deadline on the node's clock. It is reset to `inf` when the handler returns, so that
+        background tasks spawned by the handler are no longer bound by it.
         """
 
 
@@ -63,7 +64,7 @@ MARGIN_RATIO = 0.05
 """A nested call reserves max(2 ms, 5%) of the remaining time for the enclosing handler."""
 
 MIDDLEWARE_GRACE = 0.02
-"""Extra seconds for middleware to handle an attempt, which may time out up to 10 ms late."""
+"""Seconds that middleware may run past the deadline, since attempts can time out 10 ms late."""
 
 HEDGE_INTERVAL = 0.05
 """Seconds between checks for in-flight requests that should be hedged."""
@@ -73,11 +74,11 @@ class CallDispatcher:
     """Runs logical calls, including their middleware, retries and hedging.
 
     Args:
-        endpoint: Looks up an endpoint's view by name.
+        endpoint: Looks up an `EndpointView` by endpoint name.
         middleware: All configured middleware. Only the `call` and `attempt` kinds are used.
         timeout: The default timeout in seconds, for endpoints that don't declare one.
-        executor: Encodes and decodes in the application's thread when there is middleware.
-            Otherwise `Node.call` does that before and after the call.
+        executor: Runs serialization in the application's thread when middleware is configured.
+            Without middleware, `Node.call` encodes the arguments and decodes the result itself.
     """
 
     def __init__(
@@ -133,7 +134,7 @@ class CallDispatcher:
         if only is not None or streams is not None:
             call._only, call._streams = only, streams
         call._token = self._access.token_for(call.service)
-        # An admin command that runs on this node must not inherit its service's permissions.
+        # Flag admin commands so that they don't inherit the permissions of this node's service.
         call._flags = contract.flags if actor.get() is None else contract.flags | COMMAND
         endpoint.calls += 1
         endpoint.in_progress += 1
@@ -159,7 +160,7 @@ class CallDispatcher:
         """Return the deadline for a call that starts now.
 
         Raises:
-            UnavailableError: If the enclosing handler has no time left.
+            UnavailableError: If the enclosing handler's deadline leaves no time for the call.
         """
         if timeout is None:
             timeout = self._timeout if contract.timeout is None else contract.timeout
@@ -195,11 +196,11 @@ class CallDispatcher:
         raise UnavailableError(message, reason="deadline")
 
     async def _innermost(self, call: OutgoingCall) -> Any:
-        """Continue the call after the middleware, which may have used up some of its time."""
+        """Send the call at the end of the middleware chain, using whatever time remains."""
         return await self._run_attempts(call, self._endpoint(call.endpoint), self._clock.now())
 
     async def _run_attempts(self, call: OutgoingCall, endpoint: EndpointView, now: float) -> Any:
-        """Encode the arguments once, then retry until an attempt succeeds or we must give up."""
+        """Encode the arguments once, then send the call, retrying as the policy allows."""
         if self.has_middleware:
             body = await self._executor(partial(call._contract.encode, call.arguments))
         else:
@@ -299,7 +300,8 @@ class CallDispatcher:
     ) -> Any:
         """Send the request, and report its outcome to the balancer, circuit breaker and span.
 
-        Neither a stream's duration nor a failure after its first item counts against the instance.
+        For streaming calls, the instance isn't penalized for the duration of the stream or for a
+        failure that occurs after the first item.
         """
         number, streams, span = call.attempt, call._streams, call.span
         if streams is not None:
@@ -386,7 +388,7 @@ class CallDispatcher:
         self._is_check_scheduled = True
 
     def _hedge_late(self) -> None:
-        """Hedge overdue requests, and reschedule this check while any are in flight."""
+        """Hedge overdue requests, and reschedule this check while requests remain in flight."""
         self._is_check_scheduled = False
         if not self._hedgeable:
             return
@@ -409,7 +411,7 @@ class CallDispatcher:
 
 
 def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState) -> bool:
-    """Return whether a stream whose instance was declared dead can restart on another one."""
+    """Return whether a streaming call can fail over if its instance is declared dead."""
     assert call._streams is not None
     assert call.instance is not None
     others = (c.node_id != call.instance.node for c in endpoint.selected(call._only))
@@ -432,10 +434,13 @@ def _record_failure(
 
 
 def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainError:
-    """Return the error for middleware that claims nothing happened after a request was sent."""
+    """Return an `UncertainError` to replace an error raised by middleware.
+
+    The original error implies that the call was never executed, but a request was already sent.
+    """
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "
-        f"afterward its middleware raised {type(error).__name__}: {error}",
+        f"after the request was sent, middleware raised {type(error).__name__}: {error}",
         reason="interrupted",
     )
 

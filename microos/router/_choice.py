@@ -4,11 +4,11 @@
         requests.get(f"{instance.url}/invoices", timeout=5)
 
 The block's duration and any exception are recorded as if it were a call, so circuit breakers,
-suspicion and least-load balancing all apply. Since the callee sends no load report, the duration
-stands in for one.
+suspicion and least-load balancing all apply. Since the callee sends no load report, the block's
+duration is used as its service time.
 
-Applications in other threads use this object directly rather than through a proxy, so it forwards
-the outcome to the node's thread itself.
+Applications in other threads use this object directly rather than through a proxy, so the object is
+responsible for forwarding the outcome to the node's thread.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class SelectedInstance:
             endpoint: The `SERVICE.*` pseudo-endpoint, which tracks all such requests.
             candidate: The chosen instance.
             clock: The node's clock.
-            earlier: The choices that already failed for the same request.
+            earlier: The instances that were already tried for this request and failed.
         """
         self.instance: Instance = endpoint.view.instances[candidate.node_id]
         """The instance to send the request to."""
@@ -73,7 +73,7 @@ class SelectedInstance:
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
-        """All instances of the service, best first. They are ranked on first access."""
+        """All instances of the service, best first. The ranking is computed on first access."""
         if trio.lowlevel.in_trio_run():
             return self._rank()
         run_sync = trio.from_thread.run_sync  # det: for applications in other threads
@@ -117,7 +117,7 @@ class SelectedInstance:
         self._run(self._cancel if is_cancelled else self._end)
 
     def _run(self, function: Callable[[], None]) -> None:
-        """Run a function in the node's thread, preserving the order of calls."""
+        """Run a function in the node's thread. Functions run in the order they are submitted."""
         if trio.lowlevel.in_trio_run():
             function()
         else:
@@ -127,8 +127,8 @@ class SelectedInstance:
     def _begin(self) -> None:
         endpoint, now = self._endpoint, self._clock.now()
         endpoint.calls += 1
-        # Since it was chosen, the instance may have left or another thread may have begun probing
-        # its circuit.
+        # Check again: since the instance was selected, it may have left the cluster, or another
+        # thread may have started probing its circuit.
         if endpoint.may_call(self._candidate, now):
             self._attempt = RoutedAttempt(endpoint, self._candidate, now)
 

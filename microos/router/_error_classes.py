@@ -1,15 +1,16 @@
-"""Carries application-defined error classes to callers that have imported them.
+"""Preserves application-defined exception classes across RPC calls.
 
     handler's error ─▶ capture ─▶ `ErrorSubclass` ─▶ built-in error ─▶ restore ─▶ original class
 
 The callee sends the names of the class and its bases, and encodes each attribute. The caller looks
 those names up among the subclasses of `MicroosError` that already exist in its process, so a peer
 can never make it import a module or instantiate an unrelated class. The error is rebuilt without
-calling `__init__`, whose signature we can't know.
+calling `__init__`, whose signature is unknown.
 
-`capture` and `restore` run application code, such as validators, so they belong in the
-application's thread. A node that lacks the class keeps the description on the fallback error, so
-that the original still reaches its own caller if the error propagates.
+`capture` and `restore` run application code, such as validators, so they must be called in the
+application's thread. If a node hasn't imported the class, it raises the closest available base
+class and attaches the serialized original. Should that error propagate, the next caller up the
+chain can still restore the original class.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ LOCAL_ATTRIBUTES = ("_load", "_origin", CAPTURED, RECEIVED)
 """Attributes that are only meaningful within this process."""
 
 DECLARED, UNDECLARED = b"d", b"u"
-"""The first byte of a field, indicating whether it was encoded as its annotated type."""
+"""Prefix bytes that indicate whether an attribute was encoded using its type annotation."""
 
 
 def is_application_error(error: MicroosError) -> bool:
@@ -46,7 +47,7 @@ def has_application_errors(error: MicroosError) -> bool:
 
 
 def capture(error: MicroosError) -> None:
-    """Encode the class and the attributes of an error and its causes, ready to be sent."""
+    """Serialize the class names and attributes of an error and its causes for transmission."""
     for each in filter(is_application_error, _causes(error)):
         kind = type(each)
         bases = (base for base in kind.__mro__ if issubclass(base, MicroosError))
@@ -63,15 +64,16 @@ def capture(error: MicroosError) -> None:
 def _attributes(error: MicroosError) -> dict[str, object]:
     state: Any = object.__getstate__(error)
     attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}  # With slots.
-    # Anything else in `args` is a constructor argument, which would bypass its declared type.
+    # Only send `args` if it contains scalars. Other values are constructor arguments, and encoding
+    # them here would bypass their declared types.
     if all(isinstance(argument, str | int | float | None) for argument in error.args):
         attributes["args"] = error.args
     return {name: value for name, value in attributes.items() if _is_field(name)}
 
 
 def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
-    # The error must reach its caller regardless, and an attribute's type may differ from that of
-    # the parameter with the same name, as in `self.user = user.id`.
+    # Fall back rather than fail, because the error must still reach the caller. An attribute's type
+    # may differ from that of the parameter with the same name, as in `self.user = user.id`.
     with suppress(Exception):
         return DECLARED + _codec(kind, name).encode(value)
     with suppress(Exception):
@@ -83,7 +85,7 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
 
 
 def restore(error: MicroosError) -> MicroosError:
-    """Rebuild a received error and its causes as the most specific classes available here."""
+    """Rebuild a received error and its causes, using the most specific classes available."""
     cause = None
     for each in reversed([*_causes(error)]):
         restored = _restore(each)
@@ -127,7 +129,7 @@ def _rebuild(
             else:
                 object.__setattr__(error, name, value)
         except Exception:
-            if name not in ("args", "facts", "reason"):  # These also arrived as strings.
+            if name not in ("args", "facts", "reason"):  # These were also sent as strings.
                 vars(error).setdefault("__notes__", []).append(
                     f"the attribute {name!r} was not transmitted because it is too large, cannot "
                     "be encoded, or has a different type on the node that raised the error"
@@ -145,7 +147,7 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
 
 
 def _names(kind: type) -> list[str]:
-    """Return a class's `module:qualname`, plus its importable name if defined in a script."""
+    """Return a class's `module:qualname`, plus an importable alias if a script defines it."""
     name = importable_name(kind.__module__)
     modules = [name] if name == kind.__module__ else ["__main__", name]
     return [f"{module}:{kind.__qualname__}" for module in modules]
@@ -160,7 +162,7 @@ def _is_field(name: str) -> bool:
 
 
 def _codec(kind: type[MicroosError], name: str) -> Codec[Any]:
-    """Return the codec for an attribute's annotation or the matching `__init__` parameter's."""
+    """Return an attribute's codec, based on its annotation or that of its `__init__` parameter."""
     for base in kind.__mro__:
         if is_microos_module(base.__module__):
             continue

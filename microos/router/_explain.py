@@ -13,7 +13,7 @@ from microos.router._pick import Candidate
 from microos.router._view import EndpointView
 
 SLOW_THRESHOLD = 1.5
-"""An instance is reported as slow if its calls take at least this multiple of the average."""
+"""An instance is reported as slow if its service time is at least this multiple of the mean."""
 
 
 class RankedInstance(msgspec.Struct, frozen=True):
@@ -36,7 +36,9 @@ class RankedInstance(msgspec.Struct, frozen=True):
     zone: str
     """The zone of the instance's node, or an empty string if it has none."""
     score: float
-    """The estimated load. Among otherwise equal instances, the lowest score wins."""
+    """The estimated load. Other things being equal, the instance with the lowest score is
+    chosen.
+    """
     reasons: tuple[str, ...]
     """The reasons why the instance receives reduced or no traffic. Empty if it isn't penalized."""
 
@@ -57,7 +59,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
         instance = view.instances[candidate.node_id]
         score = view.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = _demotion_reasons(endpoint, candidate, instance, now)
-        # Sort by the most serious demotion, then by load.
+        # Sort by the most severe reason for deprioritizing the instance, then by load.
         order = next((n for n, text in enumerate(demotions) if text), len(demotions))
         reasons = [text for text in demotions if text]
         if candidate.node_id in penalties:
@@ -75,7 +77,10 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
 def _demotion_reasons(
     endpoint: EndpointView, candidate: Candidate, instance: Instance, now: float
 ) -> list[str]:
-    """Return a message per possible demotion, most serious first; empty if it doesn't apply."""
+    """Return the reasons for deprioritizing an instance, most severe first.
+
+    The list contains one entry per possible reason, with an empty string where it doesn't apply.
+    """
     view = endpoint.view
     circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
@@ -90,7 +95,7 @@ def _demotion_reasons(
         scope = "region"
     elif view.near is not None and view.near.zone and instance.zone != view.zone:
         scope = "zone"
-    is_unreachable = instance.state == "unreachable"  # This also makes its health critical.
+    is_unreachable = instance.state == "unreachable"  # Its health is then critical too.
     function = endpoint.name.rpartition(".")[2]
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     is_announced = function == "*" or any(function in i.endpoints for i in view.instances.values())

@@ -4,8 +4,8 @@
                 overdue ─▶ B ─────── response: the result of the attempt
 
 Only idempotent calls are hedged. Each hedge counts as an attempt and is charged to the retry
-budget, so a service that has slowed down receives at most 10% more load. The first response wins.
-If one request fails while another is in flight, the latter decides the outcome.
+budget, so a service that has slowed down receives at most about 10% extra load. The first response
+wins. If one request fails while another is in flight, the remaining request determines the outcome.
 
 A request is also hedged as soon as gossip declares its instance dead. The original stays in flight,
 because the instance may only be busy and could still be the first or only one to respond.
@@ -63,7 +63,7 @@ class HedgeableRequest(NamedTuple):
     endpoint: EndpointView
     retry_state: RetryState
     attempt: RoutedAttempt
-    """The original attempt, which is closed by the task awaiting the response."""
+    """The original attempt. The task awaiting the response is responsible for closing it."""
     cancel: Callable[[], None]
 
 
@@ -86,7 +86,7 @@ class HedgedRequest:
         """The most recently sent request or hedge."""
 
     def send(self, now: float) -> None:
-        """Send the call to one more instance, if there is one and the budget allows it."""
+        """Send a hedge to another instance, if one is available and the retry budget permits."""
         call, body, endpoint, retry_state, first, _ = self._request
         if self._waiter.is_settled:
             return
@@ -122,7 +122,7 @@ class HedgedRequest:
             request.call.instance = hedge.instance
             self._waiter.settle(outcome)
             request.cancel()
-            request.attempt.timed_out(now)  # It lost despite its head start.
+            request.attempt.timed_out(now)  # The hedge won despite starting later.
         if isinstance(outcome, MicroosError):
             hedge.failed(outcome, now)
         else:
@@ -137,7 +137,7 @@ class HedgedRequest:
         span._record_attempt(number, hedge.instance.name, self._clock.now() - hedge.since, error)
 
     def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
-        """Return whether to ignore this failure because another request may still succeed."""
+        """Return whether to ignore a failure because a concurrent request may still succeed."""
         retry_state = self._request.retry_state
         others = self._is_request_in_flight or self._in_flight
         if not others or not isinstance(outcome, MicroosError):
@@ -151,7 +151,8 @@ class HedgedRequest:
         """Wait for a hedge's response after the original request has failed with `error`.
 
         Raises:
-            MicroosError: `error` itself, or the error of the last hedge.
+            MicroosError: `error` itself if no hedge can succeed in its place, or the error of the
+                last hedge if they all fail.
         """
         self._is_request_in_flight = False
         if not self._defers_to_others(self._request.attempt, error):

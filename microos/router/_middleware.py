@@ -45,7 +45,7 @@ Middleware = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
 
 
 class EndpointContract(Protocol):
-    """What the router needs to know about an endpoint."""
+    """The interface through which the router accesses an endpoint's options and serialization."""
 
     @property
     def name(self) -> str:
@@ -53,15 +53,15 @@ class EndpointContract(Protocol):
 
     @property
     def idempotent(self) -> bool:
-        """Whether repeating the call has no further effect."""
+        """Whether the call can be repeated without additional side effects."""
 
     @property
     def timeout(self) -> float | None:
-        """The default timeout in seconds, or None to use the node's."""
+        """The default timeout in seconds, or None to use the node's default."""
 
     @property
     def flags(self) -> int:
-        """The call flags (`rpc/messages.py`)."""
+        """The call's flag bits, as defined in `rpc/messages.py`."""
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         """Encode the arguments as a request body.
@@ -106,12 +106,12 @@ class OutgoingCall(msgspec.Struct, eq=False):
     arguments: tuple[Any, ...]
     """The positional arguments for the handler."""
     deadline: float
-    """When the call times out, in seconds on this node's monotonic clock."""
+    """The time at which the call times out, in seconds on this node's monotonic clock."""
     span: OpenSpan
     """The call's tracing span (see `microos.span`)."""
     key: str | None = None
-    """The affinity key, if any. Calls with the same key go to the same instance while it is
-    usable.
+    """The affinity key, if any. Calls with the same key are routed to the same instance for as long
+    as that instance is available.
     """
     metadata: dict[str, str] = {}
     """Metadata to send with every attempt. The callee treats the keys as case-insensitive."""
@@ -120,17 +120,17 @@ class OutgoingCall(msgspec.Struct, eq=False):
     attempt: int = 0
     """The current attempt number, starting at 1. It is 0 before the first attempt."""
     instance: Instance | None = None
-    """The instance that the current attempt goes to, or None before the first attempt."""
+    """The target instance of the current attempt, or None before the first attempt."""
     _only: InstanceSelector | None = None
     """Restricts which instances may be called."""
     _streams: CallerStreams | None = None
-    """The call's streams, if any. `proceed` only returns once they have ended."""
+    """The streams of a streaming call. `proceed` doesn't return until they have finished."""
     _token: str = ""
     """The access token of the account on whose behalf the call is made."""
     _flags: int = 0
-    """The call flags (`rpc/messages.py`)."""
+    """The call's flag bits, as defined in `rpc/messages.py`."""
     _started: int = 0
-    """How many attempts so far may have started a handler."""
+    """The number of attempts so far that may have started a handler."""
 
     @property
     def idempotent(self) -> bool:
@@ -139,7 +139,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
 
     @property
     def _sent_metadata(self) -> Mapping[str, str] | None:
-        """The metadata plus any third-party trace headers that we propagate."""
+        """The metadata to send, including any propagated third-party trace headers."""
         metadata, propagated = self.metadata, self.span._trace.propagated
         if propagated:
             left = limits.RPC_METADATA_MAX - limits.TRACE_HEADERS_MAX - limits.KIB

@@ -14,13 +14,13 @@ Slowness is a ratio so that calls of different cost are comparable. It decays be
 instance would otherwise be starved of calls and its recovery would go unnoticed. Squaring the queue
 term keeps callers from herding onto the fastest instance.
 
-An instance that fails becomes *suspect* for a period that doubles with each failure, as does one
-whose oldest call in flight is taking much longer than its queue explains. Suspects are only picked
-when no other candidate is left, and members that gossip suspects come last of all.
+An instance becomes *suspect* when a call to it fails or takes much longer than its queue length
+predicts, for a period that doubles with each failure. Suspect instances are only picked when no
+other candidate is left, and instances on nodes suspected by gossip are picked last of all.
 
 With one or two instances, or before any service time is known, we pick the instance with the fewest
-calls in flight. Above 32 candidates, only the 16 with the newest reports and 2 random ones are
-scored. Above 256 instances, each caller uses its own subset of 64.
+calls in flight. With more than 32 candidates, only the 16 with the newest reports and 2 random ones
+are scored. With more than 256 instances, each caller uses its own subset of 64.
 
 Source: Suresh et al., "C3" (NSDI 2015), for the queue exponent; Wydrowski et al., "Load is not what
 you should balance: Introducing Prequal" (NSDI 2024), for load reports; Ousterhout et al., "Sparrow"
@@ -43,46 +43,50 @@ from microos.rpc.messages import LoadReport
 CANDIDATES_MAX = 32
 SHORTLIST_RECENT = 16
 SHORTLIST_RANDOM = 2
-"""Above `CANDIDATES_MAX`, score only this many recently reported and random candidates."""
+"""With more than `CANDIDATES_MAX` candidates, score only a shortlist of this many instances with
+recent load reports and this many random ones.
+"""
 
 SUBSET_THRESHOLD = 256
 SUBSET_SIZE = 64
-"""Above `SUBSET_THRESHOLD` instances, each caller uses a subset of this size."""
+"""If there are more than `SUBSET_THRESHOLD` instances, each caller uses a subset of this size."""
 
 QUEUE_AGE = 1.0
-"""The time constant, in seconds, with which a reported queue length loses its weight."""
+"""The time constant, in seconds, for the exponential decay of a reported queue length."""
 
 SLOWNESS_AGE = 2.0
-"""The time constant, in seconds, with which slowness decays to 1."""
+"""The time constant, in seconds, with which an instance's relative service time decays to 1."""
 
 SMOOTHING = 0.5
 SMOOTHING_MEAN = 0.02
 """The weight of a new sample in the per-instance and the service-wide moving averages."""
 
 NOISE = 0.05
-"""Breaks ties, so that callers with the same information do not all pick the same instance."""
+"""Jitter added to scores, so that callers with the same data don't all pick the same instance."""
 
 LATE_MIN = 0.1
 LATE_FACTOR = 10.0
-"""An instance becomes suspect if a call exceeds 0.1 s + 10 × its expected latency."""
+"""An instance becomes suspect if a call takes longer than 0.1 s + 10 × the expected latency."""
 
 SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
-"""How long an instance stays suspect after a failure."""
+"""The backoff that determines how long an instance remains suspect after a failure."""
 
 DRAINING = 1
 """The bit in `LoadReport.flags` that means the callee is rejecting new calls."""
 
 DRAIN_WAIT = 10.0
-"""Seconds for which a draining instance is avoided. It usually leaves sooner."""
+"""Seconds for which a draining instance is avoided. Most finish shutting down before then."""
 
 IN_FLIGHT_RATIO = 1.25
 IN_FLIGHT_MIN = 16
-"""The load bound for keyed calls: 1.25 × the mean calls in flight, but no less than 16."""
+"""Keyed calls spill over to another instance once the number of calls in flight exceeds both 16 and
+1.25 × the mean across instances.
+"""
 
 CAP_MAX = 1 << 16
 QUEUE_MAX = 1 << 20
 SERVICE_MAX_US = 3_600_000_000
-"""Upper bounds for reported values, which come from another node and may be invalid."""
+"""Upper bounds for the fields of a load report, which comes from a peer and may be invalid."""
 
 
 class EndpointLatency:
@@ -94,7 +98,7 @@ class EndpointLatency:
         self.service_time = 0.0
         """Handler time in seconds as reported by callees, or 0 before the first response."""
         self.latency = 0.0
-        """Round-trip time in seconds as measured here, or 0 before the first response."""
+        """Round-trip time in seconds as measured by this node, or 0 before the first response."""
 
 
 class Candidate:
@@ -108,28 +112,30 @@ class Candidate:
     def __init__(self, node: str) -> None:
         self.node_id = NodeId(node)
         self.is_gossip_suspect = False
-        """Whether gossip suspects the member or several other nodes report the instance as failing.
-        Such instances are picked last.
+        """Whether the instance's node is suspected by gossip, or several other nodes report the
+        instance as failing. Such instances are picked last.
         """
         self.queue = 0.0
-        """The moving average of its reported running and queued calls."""
+        """A moving average of the number of running and queued calls the instance reports."""
         self.cap = 1
-        """How many calls it can run in parallel, according to its last report."""
+        """The number of calls the instance can run in parallel, as last reported."""
         self.reported_at = -math.inf
-        """When its last load report arrived."""
+        """The time at which the instance's last load report arrived."""
         self.slowness = 1.0
-        """Its service time relative to the mean, as of `slowness_at`. Always positive."""
+        """The instance's service time relative to the mean, as of `slowness_at`. Always > 0."""
         self.slowness_at = -math.inf
         self.calls: dict[int, tuple[float, EndpointLatency]] = {}
-        """The send time and endpoint latency of each of our calls in flight, oldest first."""
+        """The send time and the endpoint's latency averages for each call in flight, oldest
+        first.
+        """
         self.in_flight = 0
         """`len(calls)`, cached for the hot path."""
         self.oldest_at = math.inf
-        """When the oldest call in flight was sent."""
+        """The time at which the oldest call in flight was sent."""
         self.suspect_until = -math.inf
-        """When the current suspicion ends."""
+        """The time until which the instance is considered suspect."""
         self.suspicions = 0
-        """How often it has become suspect since its last successful response."""
+        """The number of times the instance has become suspect since it last succeeded."""
 
     def current_slowness(self, now: float) -> float:
         """Return `slowness`, decayed toward 1."""
@@ -157,13 +163,13 @@ class LoadBalancer:
         self._caller = caller
         self._random = random
         self._by_node: dict[str, Candidate] = {}
-        """Ordered by last load report, most recent last."""
+        """Candidates keyed by node ID, ordered from the oldest load report to the newest."""
         self.candidates: tuple[Candidate, ...] = ()
-        """Ordered as in the last `sync`."""
+        """The candidates, in the order in which they were last passed to `sync`."""
         self.callers = 1
         """The estimated number of nodes that call this service, at least 1."""
         self.on_failing: Callable[[Candidate], None] = do_nothing
-        """Called when an instance fails again with no success in between."""
+        """Called when an instance fails two or more times in a row."""
         self._queue_mean = 0.0
         self._has_service_times = False
         self._number = 0
@@ -175,7 +181,7 @@ class LoadBalancer:
         """Replace the set of instances, and return the IDs of the nodes that were removed.
 
         Args:
-            instances: A unique node ID for each instance, and whether other nodes suspect it.
+            instances: A `(node_id, is_gossip_suspect)` pair for each instance. IDs must be unique.
         """
         if len(instances) > SUBSET_THRESHOLD:
             instances = sorted(instances, key=self._subset_rank)[:SUBSET_SIZE]
@@ -187,7 +193,8 @@ class LoadBalancer:
         self.candidates = tuple(self._by_node[node] for node, _ in instances)
         present = {node: None for node, _ in instances}
         removed = [node for node in self._by_node if node not in present]
-        # Otherwise we would keep reporting them as failing after they return.
+        # Clear the history of removed instances, or we would still report them as failing after
+        # they rejoin.
         self.reset_failures(removed)
         for node in removed:
             del self._by_node[node]
@@ -207,7 +214,7 @@ class LoadBalancer:
     # Call events.
 
     def sent(self, candidate: Candidate, averages: EndpointLatency, now: float) -> int:
-        """Record that a call was sent, and return the number to pass to `ended`."""
+        """Record that a call was sent, and return a call number to pass to `ended`."""
         self._number += 1
         if not candidate.in_flight:
             candidate.oldest_at = now
@@ -225,7 +232,7 @@ class LoadBalancer:
     def record_response(
         self, candidate: Candidate, averages: EndpointLatency, load: LoadReport | None, now: float
     ) -> None:
-        """Record a successful response, clearing any suspicion and updating load and slowness."""
+        """Record a successful response, clearing any suspicion and updating load estimates."""
         candidate.suspicions = 0
         candidate.suspect_until = -math.inf
         if load is None:
@@ -243,10 +250,10 @@ class LoadBalancer:
         self._has_service_times = True
 
     def record_load(self, candidate: Candidate, load: LoadReport, now: float) -> None:
-        """Record the load report from any response, including a failure.
+        """Record the load report attached to a response, whether or not the call succeeded.
 
-        Only `record_response` updates slowness, so that a handler that fails immediately doesn't
-        look fast.
+        Only `record_response` updates the service time, so that an instance whose handler fails
+        immediately doesn't appear fast.
         """
         if not (0 <= load.in_flight <= QUEUE_MAX and 0 < load.cap <= CAP_MAX):
             load = _clamp_load(load)
@@ -266,11 +273,13 @@ class LoadBalancer:
         self.avoid(candidate, now + DRAIN_WAIT)
 
     def avoid(self, candidate: Candidate, until: float) -> None:
-        """Prefer every other instance until the given time."""
+        """Deprioritize an instance until the given time."""
         candidate.suspect_until = max(candidate.suspect_until, until)
 
     def failed(self, candidate: Candidate, now: float, weight: float = 1.0) -> None:
-        """Mark an instance as suspect, with exponential backoff. A current suspicion stands.
+        """Mark an instance as suspect for a period that grows with each consecutive failure.
+
+        If the instance is already suspect, the period is not extended.
 
         Args:
             weight: The severity relative to an ordinary failure, in (0, 1].
@@ -290,7 +299,7 @@ class LoadBalancer:
         return now < candidate.suspect_until
 
     def _suspect_if_late(self, candidate: Candidate, now: float) -> None:
-        """Suspect an instance whose oldest call is much slower than its queue explains."""
+        """Mark an instance as suspect if its oldest call is far slower than its load predicts."""
         since, averages = next(iter(candidate.calls.values()))
         expected = (
             candidate.current_slowness(now)
@@ -332,7 +341,8 @@ class LoadBalancer:
             score *= 1.0 + NOISE * random()
             if now - c.oldest_at > LATE_MIN:
                 self._suspect_if_late(c, now)
-            # Suspicion is a separate rank, because a long queue could outweigh any added penalty.
+            # Rank suspects separately instead of penalizing their score, because a long queue on a
+            # healthy instance could outweigh any penalty.
             rank = (now < c.suspect_until) + 2 * c.is_gossip_suspect
             if rank < lowest or (rank == lowest and score < least):
                 best, least, lowest = c, score, rank
@@ -349,7 +359,7 @@ class LoadBalancer:
     def _fewest_in_flight(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
-        """Pick by fewest calls in flight, with suspects last and ties broken at random."""
+        """Pick the candidate with the fewest calls in flight, preferring non-suspect ones."""
         best, least = candidates[0], (True, True, math.inf, 1.0)
         for c in candidates:
             in_flight = (c.in_flight + 1) * penalties.get(c.node_id, 1.0)
@@ -359,7 +369,10 @@ class LoadBalancer:
         return best
 
     def _shortlist(self, candidates: Sequence[Candidate]) -> Sequence[Candidate]:
-        """Return the most recently reported candidates, plus a few random ones (may repeat)."""
+        """Return the candidates with the newest load reports, plus a few chosen at random.
+
+        The result may contain duplicates.
+        """
         recent = reversed(self._by_node.values())
         if candidates is not self.candidates:
             among = {candidate.node_id: None for candidate in candidates}
@@ -370,7 +383,11 @@ class LoadBalancer:
     def round_robin(
         self, candidates: Sequence[Candidate], now: float, penalties: Mapping[str, float]
     ) -> Candidate:
-        """Return the next candidate by node ID, so that filtering doesn't disturb the rotation."""
+        """Return the next candidate in node ID order.
+
+        Tracking the last node ID instead of an index keeps the rotation stable when some candidates
+        are filtered out.
+        """
         among = self._preferred(candidates, now)
         after = [c for c in among if c.node_id > self._last_node] or among
         best = min(after, key=lambda c: c.node_id)
@@ -384,11 +401,11 @@ class LoadBalancer:
         return self._random.choice(self._preferred(candidates, now))
 
     def by_key(self, candidates: Sequence[Candidate], now: float, key: str) -> Candidate:
-        """Return the same candidate for the same key, for as long as it is usable.
+        """Return the candidate that a key hashes to, so that equal keys reach the same instance.
 
-        This is rendezvous hashing (the largest xxh64 of key and node ID wins), so an instance that
-        joins or leaves only moves its own keys. If an instance has many more of our calls in flight
-        than the others, the call spills over to the next one.
+        This is rendezvous hashing (the largest xxh64 of key and node ID wins), so when an instance
+        joins or leaves, only that instance's keys are remapped. If we have many more calls in
+        flight to one instance than to the others, the call spills over to the next-ranked instance.
 
         Source: Mirrokni et al., "Consistent hashing with bounded loads" (SODA 2018).
 
@@ -401,7 +418,11 @@ class LoadBalancer:
         return max(free, key=lambda c: u64(f"{key}{c.node_id}".encode()))
 
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
-        """Return the unsuspected candidates, falling back to gossip-alive ones and then all."""
+        """Return the candidates that aren't suspect.
+
+        If there are none, fall back to those that gossip considers alive, and then to all
+        candidates.
+        """
         alive = [c for c in candidates if not c.is_gossip_suspect]
         return [c for c in alive if not self.is_suspect(c, now)] or alive or candidates
 

@@ -10,14 +10,14 @@ from collections.abc import Callable
 import msgspec
 
 COOLDOWN_MAX = 30.0
-"""The longest time that a circuit stays open, in seconds and before jitter."""
+"""The maximum time that a circuit stays open, in seconds, before jitter is applied."""
 
 ATTEMPTS_MAX = 100
 WINDOW_MAX = 3600.0
 
 
 def _check(field: str, expected: str, value: float, is_valid: Callable[[float], bool]) -> None:
-    """Raise ValueError unless `value` is a number that satisfies `is_valid`. NaN never does."""
+    """Raise ValueError unless `value` is a number that satisfies `is_valid`. NaN is rejected."""
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if not number or not is_valid(value):
         raise ValueError(f"{field} must be {expected}, got {value!r}")
@@ -116,17 +116,20 @@ class Breaker(msgspec.Struct, frozen=True):
     """
 
     minimum: int = 20
-    """The minimum call count within `window` before `failure_ratio` applies. Defaults to 20."""
+    """The number of calls required within `window` before `failure_ratio` applies. Defaults to
+    20.
+    """
 
     consecutive: int = 5
     """The number of consecutive failures that opens the circuit. Defaults to 5, as in Envoy."""
 
     probes: int = 1
-    """How many concurrent probes a half-open circuit admits. Defaults to 1."""
+    """The number of concurrent probe calls that a half-open circuit allows. Defaults to 1."""
 
     eject_max: float = 0.5
     """The largest fraction of instances that may be ejected while others are healthy, from 0 to 1.
-    Beyond it, open circuits receive traffic again (Envoy's panic mode). Defaults to 0.5.
+    If more circuits than this are open, the ejected instances receive traffic again so that the
+    healthy ones aren't overloaded (Envoy's panic mode). Defaults to 0.5.
     """
 
     def __post_init__(self) -> None:
@@ -162,8 +165,8 @@ class Policy(msgspec.Struct, frozen=True):
     pick: LeastLoad | RoundRobin | Random = LeastLoad()
     """The load balancing strategy. Defaults to `LeastLoad()`."""
     retry: Retry | None = Retry()
-    """The retry policy, or None for a single attempt. A call that a draining instance declines
-    still moves to another instance. Defaults to `Retry()`.
+    """The retry policy, or None to disable retries. Even then, a call rejected by a draining
+    instance is resent to another instance. Defaults to `Retry()`.
     """
     breaker: Breaker | None = Breaker()
     """The circuit breaker policy, or None to disable it, in which case a failing instance is only

@@ -1,13 +1,13 @@
 """Shared outlier detection, so that not every caller has to discover a failing instance itself.
 
-When an instance fails a caller twice with no success in between, the caller reports it to all nodes
-by gossip (`_cluster/membership/health.py`). While two other nodes are reporting an instance, a
+When two consecutive calls to an instance fail, the caller gossips a failure report to all nodes
+(`_cluster/membership/health.py`). While at least two other nodes are reporting an instance, a
 caller only uses it as a last resort. A single report has no effect, because the reporter's own
 network may be at fault.
 
-The reporters keep probing the instance, as they do after any suspicion (`_pick.py`), and withdraw
-their report on success. Other nodes neither probe nor report it, so the cost doesn't grow with the
-cluster. Reports generate no traffic while nothing changes.
+The reporting nodes keep probing the instance, as they do with any suspect instance (`_pick.py`),
+and withdraw their reports once a call succeeds. Other nodes neither probe nor report it, so the
+cost doesn't grow with the cluster size. Reports only generate gossip traffic when they change.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from microos.gossip.members import GossipMember
 from microos.router._pick import Candidate
 
 REPORTERS_MIN = 2
-"""How many nodes must report an instance before others avoid it."""
+"""The number of nodes that must report an instance as failing before other nodes avoid it."""
 
 REPORT_TTL = 50.0
-"""Seconds after the last failure at which a report expires. This exceeds the longest suspicion, so
-a caller that keeps seeing failures doesn't have to repeat its report.
+"""A report expires this many seconds after the last failure. This is longer than an instance can
+remain suspect between probes, so the report doesn't lapse while the instance keeps failing.
 """
 
 ANNOUNCE_INTERVAL = 10.0
-"""Seconds between announcements."""
+"""Seconds between updates to this node's gossiped failure reports."""
 
 DELAY_PER_NODE = 0.02
 DELAY_MAX = 1.0
-"""The first announcement is delayed by a random time of up to 0.02 s per node. When an instance
-fails every caller, a few report it and the rest see that they don't need to.
+"""The first report is delayed by a random time of up to 0.02 s per node. If an instance is failing
+for every caller, the first few reports then suppress the rest.
 """
 
 
@@ -47,9 +47,9 @@ class FailureReports:
         self._own: dict[int, tuple[Candidate, float]] = {}
         """The candidate and expiry time of each of our reports, keyed by instance hash."""
         self._announced: Mapping[int, None] = {}
-        """The hashes that we have already gossiped."""
+        """The instance hashes in the reports that we have already gossiped."""
         self._others: Mapping[int, None] = {}
-        """The hashes of the instances that enough other nodes are reporting."""
+        """The hashes of the instances reported by at least `REPORTERS_MIN` other nodes."""
         self._random = kernel.runtime.random("reports")
         self._delay = 0.0
         """The maximum delay before the first announcement, in seconds."""
@@ -68,7 +68,7 @@ class FailureReports:
         self._others = {hash: None for hash, n in reporters.items() if n >= REPORTERS_MIN}
 
     def failing(self, service: str, nodes: Sequence[str]) -> Mapping[str, None]:
-        """Return the nodes whose instances other nodes report as failing, but we don't."""
+        """Return the nodes whose instances are reported as failing by peers but not by us."""
         if not self._others:
             return {}
         hashes = {node: _hash(service, node) for node in nodes}
@@ -81,7 +81,7 @@ class FailureReports:
     # Reports from this node.
 
     def add(self, service: str, candidate: Candidate) -> None:
-        """Report an instance that has failed repeatedly, unless enough other nodes already do."""
+        """Report a repeatedly failing instance, unless enough peers have already reported it."""
         hash = _hash(service, candidate.node_id)
         if hash in self._others and hash not in self._announced:
             return
@@ -95,7 +95,7 @@ class FailureReports:
         self._clock.call_at(time, self._announce)
 
     def _announce(self) -> None:
-        """Gossip the current reports, and reschedule while there are any."""
+        """Gossip the current reports, and schedule the next update if any remain."""
         self._is_scheduled = False
         now = self._clock.now()
         self._own = {

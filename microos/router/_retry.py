@@ -13,11 +13,11 @@ counting as a retry. All other retries are limited by the attempt count, the ser
 and the deadline. To avoid retry amplification, we don't retry a failure that a nested call already
 retried.
 
-The first retry is immediate if there is an untried instance. Later ones wait for a random time
+The first retry is immediate if there is an untried instance. Later retries wait for a random time
 between 0 and min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
 
-`UnavailableError` promises that no handler started, and that must hold for every attempt. Otherwise
-the call raises an earlier attempt's `RemoteError`, or an `UncertainError`.
+`UnavailableError` guarantees that no handler started, so a call only raises it if that is true of
+every attempt. Otherwise the call raises an earlier attempt's `RemoteError`, or an `UncertainError`.
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al., "Site
 Reliability Engineering" (2016), ch. 22, retries.
@@ -45,7 +45,7 @@ RETRY_BACKOFF = Backoff(0.025, 1.0)
 NO_RETRIES = Retry(attempts=1)
 
 TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
-"""A handler that failed with one of these may succeed on a retry."""
+"""Transient errors. A handler that raised one of these may succeed if the call is retried."""
 
 
 class RetryState:
@@ -60,7 +60,7 @@ class RetryState:
         are preferred, followed by those that responded.
         """
         self.declined: dict[str, None] = {}
-        """Nodes that declined the call and won't be tried again."""
+        """Nodes that are draining or lack the endpoint, and so won't be tried again."""
         self.last: MicroosError | None = None
         self.retries = 0
         self._uncertain: UncertainError | None = None
@@ -79,11 +79,11 @@ class RetryState:
 
     @property
     def has_spare_attempt(self) -> bool:
-        """Whether another attempt is allowed even though a handler may have started."""
+        """Whether the call may be attempted again even if a handler has already started."""
         return self._idempotent and 1 + self.retries < self._retry.attempts
 
     def hedge(self, now: float, budget: RetryBudget) -> bool:
-        """Return whether an overdue request may be hedged, counting it as a retry if so."""
+        """Reserve a retry for hedging an overdue request. Return False if none is available."""
         if not (self.has_spare_attempt and budget.take(now, self._retry.budget)):
             return False
         self.retries += 1
@@ -123,7 +123,7 @@ class RetryState:
         if never_started(error):
             return True
         cause = root_cause(error)
-        # If the callee ran out of time, a later attempt would have even less.
+        # Don't retry if the callee itself timed out, since a retry would have even less time.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
         had_no_time = timed_out and error._load is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time
@@ -164,16 +164,17 @@ def never_started(error: BaseException) -> bool:
 
 
 def has_declined(error: MicroosError) -> bool:
-    """Return whether the instance declined a call that another instance may accept."""
+    """Return whether the instance declined the call (it is draining or lacks the endpoint)."""
     return lacks_endpoint(error) or (
         isinstance(error, UnavailableError) and error.reason == "draining"
     )
 
 
 def lacks_endpoint(error: MicroosError) -> bool:
-    """Return whether the instance rejected the call because it lacks the endpoint.
+    """Return whether the instance rejected the call because it doesn't serve the endpoint.
 
-    A handler can raise the same error itself, but then it carries a load report.
+    A handler may raise the same error, but errors from handlers carry a load report, which
+    distinguishes the two cases.
     """
     return (
         isinstance(error, RejectedError)
@@ -183,6 +184,6 @@ def lacks_endpoint(error: MicroosError) -> bool:
 
 
 def _retry_after(error: MicroosError) -> float:
-    """Return the callee's requested delay in seconds. A negative value forbids retrying."""
+    """Return the retry delay requested by the callee, in seconds. If negative, don't retry."""
     value = error.facts.get("retry_after", 0.0)
     return float(value) if isinstance(value, int | float) else 0.0

@@ -80,7 +80,8 @@ class Router(Handle):
         self._caller = CallDispatcher(
             kernel, self._random, self._endpoint, middleware, timeout, executor
         )
-        # This must be registered after discovery's callback, whose results it reads.
+        # Register this after service discovery's callback, because it reads the catalog that the
+        # discovery callback updates.
         kernel.members.on_change(self._update_members)
 
     def apply(self, pattern: str, policy: Policy) -> None:
@@ -96,7 +97,7 @@ class Router(Handle):
         Raises:
             ValueError: If the pattern is invalid.
             TypeError: If `policy` is not a `Policy`.
-            LimitError: If there are too many patterns.
+            LimitError: If the maximum number of policies has been reached.
         """
         service, _, function = pattern.rpartition(".")
         if not (pattern == "*" or (service and function)) or "*" in service:
@@ -105,14 +106,15 @@ class Router(Handle):
             )
         if "*" in function and function != "*":
             raise ValueError(
-                f"{pattern!r} has * in a function name; use SERVICE.FUNCTION or SERVICE.*"
+                f"invalid pattern {pattern!r}: partial wildcards are not supported; use "
+                "SERVICE.FUNCTION or SERVICE.*"
             )
         if not isinstance(policy, Policy):
             raise TypeError(f"the policy for {pattern!r} must be a Policy, got {policy!r}")
         if pattern not in self._policies and len(self._policies) >= limits.ROUTER_POLICIES:
             raise LimitError(
-                f"cannot add a policy for {pattern!r}: there are already {limits.ROUTER_POLICIES}, "
-                "which is the limit; use SERVICE.* for several endpoints",
+                f"cannot add a policy for {pattern!r}: the limit of {limits.ROUTER_POLICIES} "
+                "policies has been reached; use SERVICE.* to cover several endpoints",
                 reason="count",
             )
         self._policies[pattern] = policy
@@ -143,12 +145,13 @@ class Router(Handle):
 
         Raises:
             NoMemberError: If no instance is available (`unknown_service` or `none_usable`).
-            CircuitOpenError: If every circuit is open. Its `retry_after` fact is in seconds.
+            CircuitOpenError: If every circuit is open. `facts["retry_after"]` is the number of
+                seconds to wait.
             UnavailableError: If the call wasn't executed (`deadline`, `draining` and others).
             UncertainError: If the call may have been executed (`deadline` or `connection_lost`).
             RejectedError: If the callee rejected the arguments or denied the caller.
             RemoteError: If the handler raised an exception.
-            ValueError: If the name has no service part, or the timeout isn't positive.
+            ValueError: If the endpoint name has no service prefix, or the timeout isn't positive.
         """
         return self._caller.call(contract, arguments, timeout, key, only, streams)
 
@@ -165,9 +168,9 @@ class Router(Handle):
             service: The service name.
             key: An optional affinity key. Requests with the same key go to the same instance while
                 it is usable.
-            after: To retry a request, pass the `SelectedInstance` that failed. Another instance is
-            chosen if
-                there is one, and the retry is charged to the service's retry budget.
+            after: To retry a request, pass the `SelectedInstance` that failed. A different instance
+                is chosen if one is available, and the retry is charged to the service's retry
+                budget.
 
         Returns:
             A `SelectedInstance`, whose `instances` attribute also lists the alternatives, best
@@ -197,14 +200,14 @@ class Router(Handle):
             ):
                 raise UnavailableError(
                     f"the request to {service!r} was not retried: its retry limit or budget is "
-                    "exhausted; raise them with Policy(retry=...)",
+                    "exhausted; increase the limits with Policy(retry=...)",
                     reason="retries",
                 )
             endpoint.retries += 1
         tried = {choice.instance.node: False for choice in earlier}
         only = endpoint.view.select(None, key, {}, self._random)
         best = endpoint.choose(now, key=key, only=only, tried=tried, declined={})
-        assert best is not None  # It can only be None if instances have declined.
+        assert best is not None  # None is only returned if `declined` is non-empty.
         return SelectedInstance(endpoint, best, self._clock, earlier)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:
@@ -253,7 +256,7 @@ class Router(Handle):
         return tuple(sorted(matching, key=lambda split: split.priority))
 
     def _outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
-        """Return this node's recent outcomes, keyed by split name and then by rule."""
+        """Return recent call and error counts, keyed by split name and then by version or label."""
         return {name: split.outcomes for name, split in self._splits.items()}
 
     # Services and endpoints.
@@ -264,8 +267,8 @@ class Router(Handle):
             self._known[name] = None
         while len(self._known) > limits.ROUTER_SERVICES:
             del self._known[next(iter(self._known))]
-        # Assume that every live node is a caller. In simulations, a tenfold overestimate does no
-        # harm.
+        # Assume that every live node is a caller. Simulations show that even a tenfold overestimate
+        # doesn't degrade load balancing.
         alive = [
             member for member in self._kernel.members.all() if member.state is MemberState.ALIVE
         ]
@@ -319,14 +322,14 @@ class Router(Handle):
         return endpoint
 
     def _evict_idle_endpoint(self) -> None:
-        """Evict an idle endpoint if the table is full."""
+        """Evict an endpoint with no calls in flight if the endpoint cache is full."""
         if len(self._endpoints) < limits.ROUTER_ENDPOINTS:
             return
         idle = next((e for e in self._endpoints.values() if not e.in_progress), None)
         if idle is None:
             raise LimitError(
-                f"calls to {limits.ROUTER_ENDPOINTS} different endpoints are in flight, which is "
-                "the limit; call fewer endpoints concurrently",
+                f"cannot call more than {limits.ROUTER_ENDPOINTS} distinct endpoints concurrently; "
+                "wait for some of the calls in flight to finish",
                 reason="count",
             )
         del self._endpoints[idle.name], idle.view.endpoints[idle.name]

@@ -13,7 +13,8 @@ second for their recent call and error counts, and sets a version's share to 0 i
 - its error rate is at least 5 percentage points above theirs, and
 - the difference exceeds 3 standard errors (a two-proportion z-test).
 
-The live member with the lowest node ID does this, so the next one takes over if it dies.
+This analysis runs on the live member with the lowest node ID, so another member takes over
+automatically if that one dies.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ OUTCOMES_ENDPOINT = "microos.outcomes"
 """The internal endpoint on which every node serves `Router._outcomes()`."""
 
 ANALYSIS_INTERVAL = 1.0
-"""Seconds between canary analyses."""
+"""Seconds between comparisons of the canary's error rate with that of the other versions."""
 
 RESPONSE_TIMEOUT = 0.5
-"""Seconds to wait for each node's outcomes."""
+"""Seconds to wait for each node to return its call and error counts."""
 
 CALLS_MIN = 20
 DIFFERENCE_MIN = 0.05
@@ -64,7 +65,7 @@ class CanaryRolledBack(msgspec.Struct, frozen=True):
     version: str
     """The version, or a label as `NAME=VALUE`."""
     error_rate: float
-    """The fraction of its recent calls that failed."""
+    """The fraction of recent calls to this version that failed."""
     others: float
     """The error rate of the other versions."""
 
@@ -94,7 +95,7 @@ class Routes(Handle):
         kernel.tasks.on_start(self._run)
 
     def all(self) -> TrafficSplits:
-        """Return all splits as `{service: {version or label: share}}`, from local state."""
+        """Return this node's copy of all splits, as `{service: {version or label: share}}`."""
         return _parse_splits(self._config.get(DOCUMENT, namespace=NAMESPACE))
 
     async def split(
@@ -129,7 +130,8 @@ class Routes(Handle):
         _, has_conditions, conditions = service.partition("@")
         if has_conditions and not all("=" in condition for condition in conditions.split(",")):
             raise ValueError(
-                f"{service!r} has a condition without a value; use SERVICE@KEY=VALUE,KEY=VALUE"
+                f"invalid split {service!r}: every condition must have a value; use "
+                "SERVICE@KEY=VALUE,KEY=VALUE"
             )
         new_shares = {version: float(share) for version, share in shares.items()}
         if (
@@ -168,7 +170,7 @@ class Routes(Handle):
         return encode(self._router._outcomes())
 
     async def _compare(self) -> None:
-        """Collect call outcomes from all nodes, and roll back the versions that are failing."""
+        """Collect call and error counts from all nodes, and roll back any failing versions."""
         responses, _ = await call_all(
             self._kernel,
             OUTCOMES_ENDPOINT,
@@ -195,7 +197,7 @@ class Routes(Handle):
         reduced = {**shares, version: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
-            # If the split has changed in the meantime, leave it to the next analysis.
+            # If the split was modified concurrently, leave it for the next analysis to evaluate.
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
@@ -230,7 +232,7 @@ def _sum(all_outcomes: Iterable[SplitOutcomes]) -> SplitOutcomes:
 
 
 def _parse_splits(value: Any) -> TrafficSplits:
-    """Parse the splits from a config value, which anyone may have written."""
+    """Parse the traffic splits from a config value, treating a malformed value as empty."""
     try:
         return msgspec.convert(value or {}, TrafficSplits)
     except msgspec.ValidationError:

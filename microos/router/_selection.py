@@ -11,7 +11,7 @@ from microos._base.arguments import require_str
 from microos.discovery._discovery import Instance
 
 Fallback = Literal["none", "any"]
-"""What to do if no selected instance is usable: fail (`"none"`) or call `"any"` other instance."""
+"""Whether a call fails (`"none"`) or uses any instance (`"any"`) if no matching one is usable."""
 
 
 class InstanceSelector(msgspec.Struct, frozen=True):
@@ -30,8 +30,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     fallback: InstanceSelector | None = None
     """The selector to use if no matching instance is usable, or None to fail the call."""
     keeps_retries: bool = False
-    """Whether retries stay on the matching instances, rather than moving to the fallback once all
-    of them have been tried.
+    """Whether to keep retrying the matching instances after all of them have been tried, instead of
+    switching to the fallback.
     """
 
     def __post_init__(self) -> None:

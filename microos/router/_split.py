@@ -7,13 +7,14 @@
 When several splits or shares apply to the same call:
 
 - The matching split with the most conditions (after the `@`) wins, and ties are broken by name.
-- An instance that matches several shares gets the lowest, so a share of 0 always excludes it.
+- If an instance matches several shares, the lowest applies, so a share of 0 always excludes it.
 - Instances that match no share receive the remaining traffic.
-- If no chosen instance is usable, the call goes to another; those with a share of 0 come last.
+- If no chosen instance is usable, the call falls back to any other instance, and those with a share
+  of 0 are tried last.
 
 Keyed calls are assigned by a hash of the service and key, so a key maps to the same instances on
-every node and across restarts, and stays with a version as its share grows. Calls without a key are
-assigned at random.
+every node and across restarts, and a key assigned to a version stays on it as that version's share
+grows. Calls without a key are assigned at random.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ from microos.router._selection import ANY, InstanceSelector
 from microos.rpc.metadata import Metadata
 
 HALF_LIFE = 30.0
-"""Outcome counts are halved once per this many seconds."""
+"""The half-life of the call and error counts, in seconds."""
 
 HASH_RANGE = 1 << 64
 """The number of possible key hashes."""
 
 
 class SplitOutcomes(msgspec.Struct, array_like=True):
-    """Decaying call and error counts for the instances that match one rule."""
+    """Exponentially decaying call and error counts for one version or label in a split."""
 
     calls: float = 0.0
     errors: float = 0.0
 
 
 class TrafficSplit:
-    """One traffic split, and the outcomes that this node has seen since it took effect.
+    """A traffic split, with the call and error counts recorded since it took effect.
 
     Args:
         name: The service name, optionally with conditions: `NAME@KEY=VALUE,KEY=VALUE`.
@@ -54,7 +55,7 @@ class TrafficSplit:
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.priority = -len(self._conditions), name
-        """A sort key; the lowest takes precedence."""
+        """The sort key for overlapping splits. The split with the lowest key takes precedence."""
         self.shares = dict(sorted(shares.items()))
         self._rules = {
             rule: InstanceSelector(labels=dict([_parse_pair(rule)]))
@@ -62,7 +63,7 @@ class TrafficSplit:
             else InstanceSelector(version=rule)
             for rule in sorted(self.shares, key=self.shares.__getitem__)
         }
-        """The selector for each rule, lowest share first."""
+        """The selector for each rule (a version or label), ordered by ascending traffic share."""
         excluded = tuple(selector for rule, selector in self._rules.items() if not shares[rule])
         others = InstanceSelector(without=excluded, fallback=ANY, keeps_retries=True)
         self._chosen: dict[str, InstanceSelector] = {}
@@ -73,18 +74,18 @@ class TrafficSplit:
             lower = (*lower, selector)
         self._rest = InstanceSelector(without=lower, fallback=others)
         self.outcomes: dict[str, SplitOutcomes] = {}
-        """Keyed by rule, with an empty string for the instances that match none."""
+        """Call and error counts per rule. Instances that match no rule are counted under `""`."""
         self._halved_at = 0.0
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
-        """Return whether a call with this metadata meets all conditions."""
+        """Return whether a call with this metadata satisfies all of the split's conditions."""
         if not self._conditions:
             return True
         normalized = Metadata(metadata)
         return all(normalized.get(key) == value for key, value in self._conditions)
 
     def choose(self, key: str | None, random: RandomSource) -> InstanceSelector:
-        """Return the selector for one call."""
+        """Assign a call to one of the split's shares, and return the corresponding selector."""
         point = (
             random.random() if key is None else u64(f"{self.service}:{key}".encode()) / HASH_RANGE
         )
@@ -101,7 +102,7 @@ class TrafficSplit:
         )
 
     def share(self, rule: str) -> float:
-        """Return a rule's share. The instances that match no rule share the remainder."""
+        """Return a rule's share of the traffic, or the unassigned remainder if it isn't listed."""
         return self.shares.get(rule, 1.0 - sum(self.shares.values()))
 
     def count(self, instance: Instance, now: float, *, failed: bool) -> None:

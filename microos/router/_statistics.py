@@ -51,11 +51,15 @@ class InstanceStatistics(msgspec.Struct, frozen=True):
     node: str
     """The ID of the node that runs the instance."""
     in_flight: int
-    """How many attempts this node has in flight to the instance."""
+    """The number of requests that this node has in flight to the instance."""
     suspect: bool
-    """Whether it is being avoided because it failed, is slow or draining, or gossip suspects it."""
+    """Whether the instance is being avoided because it recently failed, is slow or draining, or is
+    suspected by gossip.
+    """
     breakers: Mapping[str, str]
-    """The circuit state (`closed`, `open` or `half_open`) of each endpoint called on it."""
+    """The circuit state (`closed`, `open` or `half_open`) of each endpoint called on the
+    instance.
+    """
 
 
 class RouterStatistics(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@
          └─ RoutedAttempt one request to one instance
 
 An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
-were ordinary middleware, it would miss timeouts imposed further out (moleculer#1202).
+were ordinary middleware, it would miss timeouts imposed by outer middleware (moleculer#1202).
 """
 
 from __future__ import annotations
@@ -43,30 +43,30 @@ OVERLOAD_WEIGHT = 0.5
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
-"""A request is hedged after 0.1 s + 4 × the mean latency, or half its timeout if that is less, but
-never before twice the mean latency.
+"""A request is hedged after 0.1 s + 4 × the mean latency, or after half its timeout if that comes
+first. The delay is always at least twice the mean latency.
 """
 
 WARNING_SHARE = 0.5
-"""The fraction of calls for which an instance with a health warning is considered."""
+"""The fraction of calls for which an instance with a health check warning remains eligible."""
 
 NAMES_MAX = 8
 """The maximum number of names listed in an error message."""
 
 SUGGESTION_CANDIDATES_MAX = 256
-"""The maximum number of names searched for a suggestion, because `difflib` is slow."""
+"""The maximum number of names to search for a spelling suggestion, because `difflib` is slow."""
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
 
 THROTTLING_REASONS = ("pending", "rate_limit", "shed")
-"""`OverloadedError` reasons that say nothing about the instance's health."""
+"""`OverloadedError` reasons that indicate deliberate throttling, not an unhealthy instance."""
 
 UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
-"""Handler errors that concern other nodes, such as a key's replicas or a downstream service."""
+"""Handler errors caused by other nodes, such as a key's replicas or a downstream service."""
 
 SHED_WAIT = 0.1
-"""Seconds for which we avoid an instance after it sheds a call."""
+"""Seconds for which an instance is avoided after it rejects a call to shed load."""
 
 
 class LocalityPreference(NamedTuple):
@@ -77,7 +77,7 @@ class LocalityPreference(NamedTuple):
     zone: Mapping[str, None]
     """The instances in our zone."""
     share: float
-    """The fraction of calls that stay in the zone."""
+    """The fraction of calls that are routed within our zone."""
 
 
 NO_NODES: Mapping[str, None] = MappingProxyType({})
@@ -101,13 +101,13 @@ class ServiceView:
         self.services: Collection[str] = ()
         """The names of all services that this node has seen."""
         self.reason: Callable[[], str] = str
-        """Returns why this node isn't ready, for example because it hasn't found a cluster."""
+        """Returns the reason this node isn't ready, such as not having found a cluster yet."""
         self.failing: Mapping[str, None] = {}
         """The nodes whose instances several other nodes report as failing."""
         self.zone = ""
         """This node's zone, or an empty string if it has none."""
         self.near: LocalityPreference | None = None
-        """The nearby instances, or None if zones make no difference to routing."""
+        """The instances in our region and zone, or None if locality doesn't affect routing."""
         self.splits: tuple[TrafficSplit, ...] = ()
         """The service's traffic splits, in order of precedence."""
 
@@ -144,7 +144,8 @@ class ServiceView:
         removed = self.balancer.sync(
             [(i.node, i.state != "alive" or i.node in failing) for i in instances]
         )
-        # Failures from while an instance was unreachable say nothing about it now.
+        # Forget failures recorded while an instance was unreachable, since they no longer reflect
+        # its health.
         self.balancer.reset_failures(returned)
         for endpoint in self.endpoints.values():
             endpoint.sync([*removed, *returned])
@@ -182,11 +183,11 @@ class ServiceView:
 def _locality_preference(
     instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers: float
 ) -> LocalityPreference | None:
-    """Work out which instances are local to a zone, and how much traffic should stay there.
+    """Determine which instances are local to a zone, and how much traffic should stay there.
 
-    Calls only leave the region if it has no usable instance. Within the region, they all stay in
-    the zone as long as its share of the instances is at least its share of the callers; otherwise
-    the excess spills over to other zones.
+    Calls only leave the region if it has no usable instance. Within the region, all calls stay in
+    the zone as long as the zone has at least as large a share of the instances as it has of the
+    callers. Otherwise, the excess traffic spills over to other zones.
 
     Source: Envoy, zone-aware routing.
     """
@@ -233,9 +234,11 @@ class EndpointView:
         """The most recent failure message, for use in `CircuitOpenError`."""
         self._function = name.rpartition(".")[2]
         self._unimplemented: dict[str, Instance] = {}
-        """Instances that lack the endpoint, as announced when they rejected a call, by node ID."""
+        """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
+        when the instance's announcement changes.
+        """
         self.candidates = self._find_candidates()
-        """The instances that may have the endpoint. Read-only."""
+        """The instances that may serve the endpoint. Read-only."""
         self._random = random
         self._observe = observe
         self.policy = policy
@@ -265,20 +268,21 @@ class EndpointView:
             case _:
                 return balancer.at_random
 
-    # Instances that have the endpoint.
+    # Tracking which instances serve the endpoint.
 
     def _find_candidates(self) -> tuple[Candidate, ...]:
-        """Return the instances that may have the endpoint.
+        """Return the instances that may serve the endpoint.
 
         Normally these are the instances that announce it. If none does, the endpoint may be
-        internal, so we try every instance that hasn't already rejected it.
+        internal, so we try every instance that hasn't already rejected it as unknown.
         """
         service, instances = self.view.balancer.candidates, self.view.instances
         eligible = [c for c in service if c.node_id not in self._unimplemented]
         announcing = [
             c for c in eligible if self._function in instances[c.node_id].endpoints
         ] or eligible
-        # Reuse the balancer's tuple if nothing was filtered out, because it compares by identity.
+        # Reuse the balancer's tuple if nothing was filtered out, because the balancer's fast path
+        # depends on an identity check.
         return tuple(announcing) if 0 < len(announcing) < len(service) else service
 
     def sync(self, removed: Sequence[str]) -> None:
@@ -297,7 +301,7 @@ class EndpointView:
                 self.circuits.forget(node)
 
     def mark_unimplemented(self, instance: Instance) -> None:
-        """Record that an instance lacks the endpoint, until its announcement changes."""
+        """Mark an instance as not serving the endpoint until its announcement changes."""
         if self.view.instances.get(instance.node) == instance:
             self._unimplemented[instance.node] = instance
             self.candidates = self._find_candidates()
@@ -308,7 +312,7 @@ class EndpointView:
         return all(candidate.node_id in self._unimplemented for candidate in self.candidates)
 
     def missing_endpoint_error(self) -> RejectedError:
-        """Return the error for an endpoint that no instance has."""
+        """Return the error to raise when no instance serves the endpoint."""
         names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "no announced endpoints"
         advice = _suggestion(self._function, names) or f"it has {listed}"
@@ -318,10 +322,10 @@ class EndpointView:
         )
 
     def hedge_delay(self, left: float) -> float:
-        """Return the seconds to wait for a response before hedging the request.
+        """Return the number of seconds to wait for a response before hedging the request.
 
         Args:
-            left: Seconds from when the request was sent until its deadline.
+            left: The time that remained until the deadline when the request was sent, in seconds.
         """
         mean_latency = self.averages.latency
         if not mean_latency:
@@ -393,7 +397,7 @@ class EndpointView:
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
     ) -> tuple[Candidate, ...]:
-        """Return the candidates that match a selector, or its fallback if none is usable."""
+        """Return the candidates matching a selector, using its fallback if none is usable."""
         while only.fallback is not None:
             selected = self.selected(only)
             usable = selected if self.circuits is None else self.circuits.usable(selected, now)
@@ -413,8 +417,8 @@ class EndpointView:
     ) -> Sequence[Candidate]:
         """Narrow the candidates down to this node's zone.
 
-        Calls that spill over get the region's other zones instead. If every instance in the region
-        is suspect, all candidates are returned.
+        For calls that spill over, return the candidates in the region's other zones instead. If
+        every instance in the region is suspect, return all candidates.
         """
         stays, balancer = self._random.random() < near.share, self.view.balancer
         regional = [
@@ -425,7 +429,7 @@ class EndpointView:
         return [c for c in regional if (c.node_id in near.zone) is stays] or regional or candidates
 
     def may_call(self, candidate: Candidate, now: float) -> bool:
-        """Return whether an instance is still known and its circuit admits a call."""
+        """Return whether an instance is still a candidate and its circuit breaker allows a call."""
         if candidate not in self.candidates:
             return False
         return self.circuits is None or candidate in self.circuits.usable(self.candidates, now)
@@ -433,7 +437,7 @@ class EndpointView:
     def _without_critical(
         self, candidates: Sequence[Candidate], tried: Mapping[str, bool]
     ) -> Sequence[Candidate]:
-        """Exclude critical instances, unless all others were tried and didn't respond."""
+        """Filter out instances in critical health, unless all the others failed to respond."""
         unhealthy = self.view.unhealthy
         others = [
             c
@@ -446,13 +450,13 @@ class EndpointView:
         if self.view.was_known:
             return NoMemberError(
                 f"service {self.view.service!r} has no instances left: all its nodes have stopped "
-                "or died; start one and retry",
+                "or died; start an instance and retry",
                 reason="none_usable",
             )
         advice = (
             self.view.reason()
             or _suggestion(self.view.service, self.view.services)
-            or "check its name, and that the node that serves it is in this cluster"
+            or "check the service name and that its node has joined this cluster"
         )
         return NoMemberError(
             f"no node in the cluster announces service {self.view.service!r}; {advice}",
@@ -475,7 +479,7 @@ class EndpointView:
             listed.append(f"{i.name!r} (version {i.version!r}{labels})")
         more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
-            f"{self.name!r} has no instance {only}; it runs on {', '.join(listed)}{more}",
+            f"{self.name!r} has no instance {only}; instances run on {', '.join(listed)}{more}",
             reason="none_usable",
         )
 
@@ -491,7 +495,10 @@ class EndpointView:
 
 
 class RoutedAttempt:
-    """One request to one instance, starting now. Only the first outcome recorded counts."""
+    """A single request to one instance, timed from construction.
+
+    Only the first outcome is recorded; later ones are ignored.
+    """
 
     __slots__ = (
         *("_balancer", "_candidate", "_endpoint", "_is_settled", "_number", "_permit"),
@@ -514,7 +521,7 @@ class RoutedAttempt:
 
     @property
     def is_orphaned(self) -> bool:
-        """Whether the instance has left the catalog since the request was sent."""
+        """Whether the instance has left the service catalog since the request was sent."""
         return self.node_id not in self._endpoint.view.instances
 
     def record_response(self, load: LoadReport | None, now: float) -> None:
@@ -534,7 +541,7 @@ class RoutedAttempt:
             self._permit = None
 
     def failed(self, error: MicroosError, now: float) -> None:
-        """Record an error. Errors that come from the callee carry a load report."""
+        """Record a failed attempt. Only errors returned by the callee include a load report."""
         if self._is_settled:
             return
         self._is_settled = True
@@ -562,14 +569,14 @@ class RoutedAttempt:
             self._permit.succeeded(now)
 
     def upstream_failed(self, now: float) -> None:
-        """Record that the instance responded with the failure of something that it depends on."""
+        """Record that the instance responded, but reported that one of its dependencies failed."""
         self._is_settled = True
         self._count_for_splits(now, failed=True)
         self._avoid_briefly(now)
 
     def _avoid_briefly(self, now: float) -> None:
-        # The instance may be cut off from its dependency. Its circuit stays closed, because other
-        # requests may work.
+        # The instance may be partitioned from its dependency, so prefer other instances for now.
+        # Leave its circuit closed, because other requests to it may still succeed.
         self._balancer.failed(self._candidate, now, 1.0)
         if self._permit is not None:
             self._permit.succeeded(now)
@@ -582,7 +589,7 @@ class RoutedAttempt:
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 
     def close(self) -> None:
-        """Finish the attempt. Idempotent."""
+        """Release the attempt's in-flight count and circuit permit. This method is idempotent."""
         number, self._number = self._number, 0
         if not number:
             return

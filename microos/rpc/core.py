@@ -13,8 +13,9 @@ handler and sends nothing. Lost, late and crossing frames therefore need no ackn
 frame for an unknown call is simply dropped. A call that may have been delayed in transit is *held*
 until the callee has worked out how much time remains (`peer_clock.py`).
 
-Which error a failed call raises depends on whether `take` has returned its last frame. Until then
-the handler can't have run (`UnavailableError`); afterwards it may have (`UncertainError`).
+The error that a failed call raises depends on whether `take` has already handed the call's last
+frame to the driver. Until then the handler can't have run (`UnavailableError`); afterwards it may
+have (`UncertainError`).
 
 Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a slot in
 its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The rest
@@ -23,7 +24,7 @@ its slot until the response arrives, which bounds the responses queued at the ca
 
 This is a hot path, so a call costs a few dictionary entries, with no timer and no logging. Since
 most calls finish long before their deadlines, we don't keep them sorted by deadline; `wake` scans
-them all, but is rarely due.
+them all instead, but rarely needs to run.
 
 `limits` bounds the calls in flight in each direction, the size of each body, and the bytes buffered
 for partial bodies. As long as the driver calls `take` after every event, these limits also bound
@@ -31,8 +32,8 @@ the effects that accumulate in between.
 
 Access tokens are sent once per connection, and later calls refer to a token by the ID of the call
 that carried it. Both sides evict the oldest tokens in the same order. If frames were lost or
-reordered and the callee can't resolve a reference, the call fails before it starts and the next one
-carries the full token again.
+reordered and the callee can't resolve a reference, the call fails before it starts and the next
+call carries the full token again.
 """
 
 from __future__ import annotations
@@ -86,24 +87,24 @@ from microos.rpc.peer_clock import PeerClock
 from microos.rpc.reassembly import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 
 FOREVER = FOREVER_MS / 1000.0
-"""Calls with more than this many seconds remaining are sent without a deadline."""
+"""The longest timeout, in seconds, that can be sent. Longer ones are treated as infinite."""
 
 TICK = 0.01
-"""Deadline granularity in seconds. Letting calls expire this much late means fewer wake-ups."""
+"""Deadline granularity in seconds. Calls may expire this much late, which reduces wake-ups."""
 
 CHUNK = limits.RPC_CHUNK
 """The maximum number of body bytes in one frame."""
 
 UNKNOWN_TOKEN = "unknown_token"
-"""The failure reason that makes the caller resend its tokens in full."""
+"""The failure reason for an unresolvable token reference. The caller then resends full tokens."""
 
 
 class RpcConnection:
     """The state of all calls between two processes.
 
     Args:
-        ids: Call IDs, strictly increasing from 1. All connections in a process share the iterator,
-            so an ID is never reused, even after a reconnect.
+        ids: An iterator of call IDs, strictly increasing from 1. All connections in a process share
+            it, so an ID is never reused, even after a reconnect.
         arriving: The node-wide count of bytes buffered for partially received calls.
         same_clock: Whether both ends share a clock, in which case the first call needs no clock
             synchronization.
@@ -124,15 +125,17 @@ class RpcConnection:
         """The deadline of each outgoing call, keyed by ID."""
         self._pending_lanes: dict[int, CallLane] = {}
         self._queued_calls: dict[int, OutgoingMessage] = {}
-        """Pending calls that are waiting for a slot or for the link to drain."""
+        """Outgoing calls that are waiting for a free slot in their lane, or for the link to
+        drain.
+        """
         self._untaken: dict[int, None] = {}
         """Calls whose last frame will be returned by the next `take`."""
-        # These don't count toward the node's total, because we never shed a response that we asked
-        # for.
+        # Partial responses don't count toward the node-wide buffer total, because responses to our
+        # own calls are never dropped to shed load.
         self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
-        """Invariant: each belongs to a pending call."""
+        """Partially received responses. Each one belongs to a call in `_pending`."""
         self._token_names: dict[str, str] = {}
-        """Maps each token that the peer has cached to the ID of the call that carried it."""
+        """Maps each access token cached by the peer to the ID of the call that first sent it."""
 
         # Incoming calls.
         self._running: dict[int, float] = {}
@@ -142,25 +145,27 @@ class RpcConnection:
         self._partial_calls: BodyReassembler[CallFrame] = BodyReassembler(
             arriving or ReassemblyTotal()
         )
-        """Invariant: each is in `_running`, but its handler hasn't started."""
+        """Partially received calls. Each one is in `_running`, but its handler hasn't started."""
         self._tokens: dict[str, str] = {}
-        """The peer's tokens, keyed by the ID of the call that carried them."""
+        """Access tokens received from the peer, keyed by the ID of the call that first sent
+        them.
+        """
         self._peer_clock = PeerClock(same_clock)
         self._held: OrderedDict[int, tuple[CallFrame, CallArrived, int | None]] = OrderedDict()
-        """Running calls not yet reported to the driver, in arrival order. The last element is the
-        timestamp of the `ClockRequest` that the call is waiting on, or None if it is only waiting
-        for earlier calls.
+        """Incoming calls that are on hold until a deadline has been verified, in arrival order. The
+        last element of each tuple is the timestamp of the `ClockRequest` that the call is waiting
+        on, or None if the call is only queued behind earlier ones.
         """
         self._requested_ms = 0
 
         self.deadline = inf
-        """When `wake` is next due, or `inf` for never. This is at most `TICK` after the earliest
-        call deadline. Read-only.
+        """The time at which the driver must next call `wake`, or `inf` if no wake-up is needed.
+        This is at most `TICK` after the earliest call deadline. Read-only.
         """
         self.is_blocked = False
         """Whether the driver must call `resume` once the link has drained. Read-only."""
         self._window = limits.RPC_WINDOW
-        """How many more bytes may be handed to the link."""
+        """The remaining send window: the bytes that may be sent before the link must drain."""
         self._send_queue = SendQueue()
         self._frames: list[bytes] = []
         self._events: list[Event] = []
@@ -237,30 +242,30 @@ class RpcConnection:
         return id
 
     def cancel(self, id: int, reason: CancelReason = CancelReason.CALLER) -> None:
-        """Stop waiting for a call and cancel its handler.
+        """Stop waiting for a call and cancel its remote handler.
 
-        Does nothing if the call has finished, though its outcome may then still appear in the next
-        batch of events.
+        This does nothing if the call has already finished, in which case its outcome may still
+        appear in the next batch of events.
         """
         queued = self._queued_calls.get(id)
         if self._remove_pending(id) and (queued is None or queued.offset):
-            # Cancellations bypass the queue, because they must reach the callee before the call
-            # that takes over the slot.
+            # Cancellations bypass the send queue, because they must reach the callee before the
+            # next call that reuses this call's slot.
             self._emit(CancelFrame(id, reason))
 
     def is_queued(self, id: int) -> bool:
-        """Return whether an outgoing call is still waiting for a slot or for the link."""
+        """Return whether an outgoing call is still queued locally by flow control."""
         return id in self._queued_calls
 
     def unsent(self, frame: bytes, error: MicroosError) -> None:
-        """Fail the call whose frame the driver couldn't send because there is no link.
+        """Fail the call that a frame belongs to, because the driver had no link to send it on.
 
-        A handler only starts once every frame of its call has arrived, so `error` may safely
-        promise that nothing happened.
+        A handler only starts once every frame of its call has arrived, so `error` may safely state
+        that the call was never executed.
         """
         lost = decode_frame(frame)
         if isinstance(lost, CallFrame):
-            self._token_names.clear()  # The lost frame may have carried a token.
+            self._token_names.clear()  # The lost frame may have carried an access token.
             if self._remove_pending(lost.id):
                 self._events.append(CallFailed(lost.id, error))
         elif isinstance(lost, ChunkFrame) and lost.of_call and self._remove_pending(lost.id):
@@ -270,7 +275,7 @@ class RpcConnection:
     # Incoming calls.
 
     def is_congested(self, id: int) -> bool:
-        """Return whether an incoming call should be delayed because responses are piling up."""
+        """Return whether to delay an incoming call because too many responses are queued."""
         lane = self._running_lanes.get(id)
         return lane is not None and lane.backlog >= limits.RPC_BACKLOG
 
@@ -285,9 +290,10 @@ class RpcConnection:
         load: LoadReport | None,
         metadata: Mapping[str, str] | None = None,
     ) -> None:
-        """Respond to an incoming call. Does nothing if it is cancelled, expired or unknown.
+        """Send the response to an incoming call.
 
-        If the body is too large or the metadata is invalid, the call fails with `RemoteError`.
+        This does nothing if the call is unknown, was cancelled or has expired. If the body is too
+        large or the metadata is invalid, the call fails with `RemoteError`.
         """
         try:
             pairs = _validate_metadata(metadata) if metadata else None
@@ -310,7 +316,7 @@ class RpcConnection:
             self._emit(ResponseFrame(id, load, 0, body, pairs))
 
     def fail(self, id: int, error: MicroosError, load: LoadReport | None) -> None:
-        """Fail an incoming call. Does nothing if it is cancelled, expired or unknown."""
+        """Fail an incoming call, unless it is unknown, was cancelled or has expired."""
         lane = self._remove_running(id)
         if lane is not None:
             self._send_failure(error_to_frame(id, error, load), lane)
@@ -335,7 +341,7 @@ class RpcConnection:
         return len(data)
 
     def _admit(self, lane: CallLane) -> None:
-        """Give a free slot to the call that has waited longest."""
+        """Assign a free slot in the lane, if there is one, to the longest-waiting call."""
         if lane.waiting and lane.used < lane.slots:
             lane.used += 1
             self._send_queue.add(lane.waiting.popitem(last=False)[1])
@@ -428,7 +434,7 @@ class RpcConnection:
         self._held.clear()
         self.deadline = inf
 
-    # The common core interface.
+    # The interface shared by all sans-I/O cores.
 
     def receive(self, body: bytes, now: float) -> None:
         """Process one frame from the peer.
@@ -461,7 +467,7 @@ class RpcConnection:
             self._on_response_chunk(frame)
 
     def wake(self, now: float) -> None:
-        """Fail the outgoing calls and stop the handlers whose deadlines have passed."""
+        """Fail outgoing calls and cancel incoming calls whose deadlines have passed."""
         overdue = _overdue_ids(self._pending, now)
         not_sent = {id for id in overdue if id in self._untaken}
         if not_sent:
@@ -479,7 +485,8 @@ class RpcConnection:
                 )
             else:
                 self.cancel(id, CancelReason.DEADLINE)
-                # The router adds the endpoint, node and timeout, which we don't know here.
+                # The router adds the endpoint, node and timeout to this message, since they aren't
+                # available at this layer.
                 error = UncertainError(
                     "no response arrived before the deadline; the call may have been executed, "
                     "so retry it only if it is idempotent",
@@ -581,7 +588,7 @@ class RpcConnection:
                 self._reject(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
                 return
             self._partial_calls.begin(frame)
-        # This trails the caller's deadline by the network latency, less any rounding.
+        # This is later than the caller's own deadline by roughly the network latency.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
         self._running_lanes[id] = lane
         lane.running += 1
@@ -594,7 +601,7 @@ class RpcConnection:
     def _start_or_hold(
         self, call: CallFrame, body: bytes, token: str, deadline: float, now: float
     ) -> None:
-        """Report a complete call, or hold it until its deadline has been verified."""
+        """Deliver a fully received call to the driver, or hold it to verify its deadline."""
         self._set_running(call.id, deadline)
         arrived = CallArrived(
             call.id,
@@ -615,13 +622,14 @@ class RpcConnection:
                 self._emit(ClockRequest(now_ms))
             self._held[call.id] = (call, arrived, now_ms)
         elif self._held:
-            # A request for stream items must not overtake the call that opens the stream.
+            # Preserve arrival order, because a request for stream items must not overtake the call
+            # that opens the stream.
             self._held[call.id] = (call, arrived, None)
         else:
             self._events.append(arrived)
 
     def _release_held(self, confirmed_ms: int, now: float) -> None:
-        """Start or reject held calls, stopping at one that needs a later `ClockResponse`."""
+        """Start or reject held calls in order, until one still needs a `ClockResponse`."""
         while self._held:
             id, (call, arrived, requested_ms) = next(iter(self._held.items()))
             deadline = arrived.deadline
@@ -668,8 +676,8 @@ class RpcConnection:
         else:
             kind = OverloadedError if progress is ReassemblyStatus.FULL else UnavailableError
             error = kind(
-                f"cannot start {first.endpoint}: its {first.size} bytes did not arrive: "
-                f"{_describe_loss(progress)}; retry",
+                f"cannot start {first.endpoint}: its {first.size}-byte request was not fully "
+                f"received because {_describe_loss(progress)}; retry the call",
                 reason="queue_full" if progress is ReassemblyStatus.FULL else "connection_lost",
             )
         self.fail(first.id, error, None)
@@ -691,7 +699,7 @@ class RpcConnection:
         self._send_failure(error_to_frame(id, error, None), lane)
 
     def _stop(self, id: int, reason: CancelReason) -> None:
-        """Stop a running call without sending a response."""
+        """Cancel an incoming call. No response is sent unless it expired while partly received."""
         partial = self._partial_calls.pop(id)
         if partial is None:
             if id not in self._held:
@@ -729,14 +737,17 @@ class RpcConnection:
         return lane
 
     def _abbreviate(self, token: str, id: int) -> str:
-        """Return the full token on first use, and a reference to that call afterwards."""
+        """Return the full access token on first use, and a short reference to it afterward."""
         name = self._token_names.get(token)
         if name is None:
             _cache_token(self._token_names, token, str(id))
         return name or token
 
     def _withdraw(self, ids: set[int]) -> None:
-        """Discard the untaken frames of these calls. This is slow: it decodes every frame."""
+        """Discard the frames of these calls that `take` hasn't returned yet.
+
+        This is slow, because it decodes every buffered frame.
+        """
 
         def stays(packed: bytes) -> bool:
             frame = decode_frame(packed)
@@ -744,7 +755,7 @@ class RpcConnection:
                 return frame.id not in ids
             return True
 
-        self._token_names.clear()  # One of the calls may have carried a token.
+        self._token_names.clear()  # A discarded frame may have carried an access token.
         self._frames = list(filter(stays, self._frames))
 
     def check(self) -> None:
@@ -785,8 +796,8 @@ def _cache_token(table: dict[str, str], key: str, value: str) -> None:
 def _overloaded(call: OutgoingMessage) -> OverloadedError:
     assert isinstance(call.header, CallFrame)
     return OverloadedError(
-        f"{call.header.endpoint} was not started: the call waited until its deadline behind "
-        f"earlier calls to the node, of which {call.lane.slots} can be in flight; make fewer "
+        f"{call.header.endpoint} was not started: the call timed out while queued behind earlier "
+        f"calls to the same node (at most {call.lane.slots} can be in flight); make fewer "
         "concurrent calls or use a longer timeout",
         reason="pending",
     )
@@ -794,8 +805,8 @@ def _overloaded(call: OutgoingMessage) -> OverloadedError:
 
 def _unknown_token(endpoint: str) -> UnavailableError:
     return UnavailableError(
-        f"cannot start {endpoint}: the call refers to a token that was lost with an earlier call; "
-        "retry",
+        f"cannot start {endpoint}: the call refers to a cached access token that this node never "
+        "received; retry the call",
         reason=UNKNOWN_TOKEN,
     )
 
@@ -811,7 +822,7 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
     """Validate call metadata and return a copy of it.
 
     Raises:
-        RejectedError: If there are too many pairs, or they are too large or not strings.
+        RejectedError: If the metadata has too many entries, is too large or contains non-strings.
     """
     try:
         size = sum(len(text.encode()) for pair in metadata.items() for text in pair)
@@ -843,15 +854,15 @@ def _incomplete(call: CallFrame) -> UnavailableError:
 
 def _too_large(part: str, size: int) -> LimitError:
     return LimitError(
-        f"the {part} would take {size} bytes, and the limit is {limits.RPC_BODY_MAX}; stream the "
+        f"the {part} are too large ({size} bytes; the limit is {limits.RPC_BODY_MAX}); stream the "
         "data in smaller items instead"
     )
 
 
 def _result_too_large(size: int) -> RemoteError:
     return RemoteError(
-        f"the handler was executed, but its result would take {size} bytes, and the limit is "
-        f"{limits.RPC_BODY_MAX}; yield the data in smaller items instead"
+        f"the handler was executed, but its result is too large ({size} bytes; the limit is "
+        f"{limits.RPC_BODY_MAX}); yield the data in smaller items instead"
     )
 
 

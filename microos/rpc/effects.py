@@ -1,8 +1,8 @@
 """The effects of an RPC connection: frames to send and events for the driver.
 
-Unless this side cancels it, every outgoing call ends in exactly one `ResponseFrame` (with the
-reassembled body) or `CallFailed`. Every `CallArrived` ends either when this side responds to it or
-fails it, or in exactly one `CallCancelled`.
+Every outgoing call that isn't cancelled locally produces exactly one `ResponseFrame` (with the
+reassembled body) or `CallFailed` event. Every `CallArrived` event is followed either by the driver
+calling `respond` or `fail`, or by exactly one `CallCancelled` event.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ from microos.rpc.messages import CancelReason, LoadReport, ResponseFrame
 
 
 class CallFailed(msgspec.Struct, frozen=True):
-    """An outgoing call failed, or its outcome is unknown; the class of `error` says which."""
+    """An outgoing call failed or has an unknown outcome, as indicated by the type of `error`."""
 
     id: int
     error: MicroosError
@@ -41,7 +41,7 @@ class CallArrived(msgspec.Struct, frozen=True, gc=False):
 
 
 class CallSent(msgspec.Struct, frozen=True, gc=False):
-    """A streaming call has left the queue, so the callee can now be asked for its items."""
+    """A streaming call has been sent, so the driver may now request items from the callee."""
 
     id: int
 

@@ -1,9 +1,10 @@
 """Conversion between exceptions and failure frames.
 
-An error from `microos.errors` arrives as the same class, with its reason, message and facts. A
-`RemoteError` also carries its chain of causes; application-defined subclasses are handled by
-`router/_error_classes.py`. Facts of types that the protocol doesn't support arrive as strings. Long
-strings are truncated rather than rejected, because the caller must get an error regardless.
+An error from `microos.errors` arrives as the same class, with its reason, message and `facts`
+dictionary. A `RemoteError` also carries its chain of causes; application-defined subclasses are
+handled by `router/_error_classes.py`. Values in `facts` are converted to strings if the protocol
+doesn't support their type. Long strings are truncated rather than rejected, because the caller must
+always receive an error.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from microos.rpc.messages import (
 )
 
 RETRY_AFTER = "retry_after"
-"""The fact holding the seconds to wait before a retry. It has its own field in `FailureFrame`."""
+"""The key in `error.facts` for the retry delay, which is sent as its own `FailureFrame` field."""
 
 CAPTURED = "_captured"
-"""The attribute in which an error stores its `ErrorSubclass` until it is sent."""
+"""The name of the attribute that holds an error's `ErrorSubclass` until the error is sent."""
 
 RECEIVED = "_received"
-"""The attribute in which a fallback error stores the `ErrorSubclass` that it stands in for."""
+"""The name of the attribute that holds a received `ErrorSubclass` until the class is restored."""
 
 RETRY_AFTER_MAX = 1e9
 CAUSE_MESSAGE_BYTES = MESSAGE_BYTES // 2
@@ -45,7 +46,7 @@ INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
     """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)
-    del chain[CAUSES_MAX - 1 : -1]  # Always keep the root cause, which governs retries.
+    del chain[CAUSES_MAX - 1 : -1]  # Keep the root cause, since retries depend on it.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
     return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))
@@ -61,7 +62,7 @@ def frame_to_error(failure: FailureFrame) -> MicroosError:
 
 
 def _pack(error: MicroosError, room: int, message_bytes: int) -> ErrorCause:
-    """Pack one error without its causes, using at most `room` bytes for facts and fields."""
+    """Serialize one error without its causes, limiting `facts` and attributes to `room` bytes."""
     facts = dict(error.facts)
     after = facts.pop(RETRY_AFTER, None)
     if not isinstance(after, int | float) or not 0.0 <= after <= RETRY_AFTER_MAX:
@@ -90,22 +91,22 @@ def _unpack(packed: FailureFrame | ErrorCause) -> MicroosError:
 
 
 def _subclass_of(error: MicroosError, room: int) -> ErrorSubclass | None:
-    """Return the class and attributes of an application's error in at most `room` bytes."""
+    """Return an application error's class names and attributes, trimmed to fit `room` bytes."""
     subclass: ErrorSubclass | None = vars(error).get(RECEIVED) or vars(error).get(CAPTURED)
     if subclass is None:
         return None
     fields = dict.fromkeys(subclass.fields, b"")
     room -= len(encode(ErrorSubclass(subclass.names, fields)))
-    # Smallest first, so that one huge value doesn't displace all the others.
+    # Add the smallest values first, so that one huge value doesn't displace all the others.
     for name, value in sorted(subclass.fields.items(), key=lambda field: len(field[1])):
-        if len(value) + 3 <= room:  # A longer value also has a longer header.
+        if len(value) + 3 <= room:  # Allow 3 bytes for a larger MessagePack length prefix.
             fields[name] = value
             room -= len(value) + 3
     return ErrorSubclass(subclass.names, fields) if room >= 0 else None
 
 
 def _encodable_facts(facts: dict[str, object], room: int) -> dict[str, Fact | bytes]:
-    """Return as many facts as fit in `room` bytes, preserving their order."""
+    """Return as many entries of `facts` as fit in `room` bytes, preserving their order."""
     sendable: dict[str, Fact | bytes] = {}
     for name, value in facts.items():
         key, fact = _truncate(name, ERROR_NAME_CHARS), _to_fact(value)
@@ -131,9 +132,9 @@ def _to_fact(value: object) -> Fact | bytes:
 
 
 def _truncate(value: object, size_max: int) -> str:
-    """Return `str(value)` cut to `size_max` bytes of UTF-8. Lone surrogates become `?`."""
+    """Return `str(value)` truncated to `size_max` bytes of UTF-8, replacing lone surrogates."""
     try:
         text = str(value)
-    except Exception:  # `__str__` may be application code.
+    except Exception:  # An application-defined `__str__` may raise.
         text = type(value).__name__
     return text.encode("utf-8", "replace")[:size_max].decode("utf-8", "ignore")

@@ -14,7 +14,8 @@ traffic in one lane can't exhaust another:
 | requests for stream items | one per endpoint | one for every possible stream |
 
 A call made by a handler is one level deeper than the call being handled. If both shared a lane,
-the outer calls could take every slot and then wait for nested calls that can't get one.
+the outer calls could take every slot and then deadlock, waiting for nested calls that can't acquire
+a slot.
 
 Source: Dally, "Virtual-Channel Flow Control" (1992), for lanes; Gopal, "Prevention of
 Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class per hop.
@@ -38,7 +39,7 @@ from microos.rpc.messages import (
 )
 
 LANES_MAX = 256
-"""Caps the lanes that a peer can create by inventing endpoint names."""
+"""The maximum number of lanes, since a peer could otherwise create one per made-up endpoint."""
 
 
 class CallLane:
@@ -51,15 +52,15 @@ class CallLane:
         """The internal endpoint that this lane serves, or an empty string for application calls."""
         self.slots = slots
         self.used = 0
-        """The number of outgoing calls that hold a slot."""
+        """The number of outgoing calls that currently occupy a slot in this lane."""
         self.waiting: OrderedDict[int, OutgoingMessage] = OrderedDict()
         """Outgoing calls waiting for a slot, oldest first. Empty unless every slot is in use."""
         self.running = 0
-        """The number of incoming calls that have no response yet."""
+        """The number of incoming calls that haven't been responded to yet."""
         self.responses = 0
         """The number of responses in the send queue."""
         self.backlog = 0
-        """The total size of those responses, in bytes."""
+        """The total size of the responses in the send queue, in bytes."""
 
 
 class CallLanes(dict[tuple[str, int, int], CallLane]):
@@ -95,9 +96,9 @@ class OutgoingMessage:
         self.body = body
         self.lane = lane
         self.offset = 0
-        """How many bytes of the body have been sent."""
-        # Large bodies queue separately to avoid head-of-line blocking. All application lanes share
-        # that queue, which bounds the partial bodies that the peer has to buffer.
+        """The number of body bytes sent so far."""
+        # Large bodies use a separate queue to avoid head-of-line blocking. All application lanes
+        # share that queue, which limits the number of partial bodies that the peer has to buffer.
         self.queue: CallLane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
 
 
@@ -118,11 +119,11 @@ class SendQueue:
             del self.queues[message.queue]
 
     def take_turn(self, send_frame: Callable[[OutgoingMessage], int]) -> None:
-        """Let the next queue send about one chunk's worth of frames.
+        """Send about one chunk's worth of frames from the next queue in round-robin order.
 
         Args:
-            send_frame: Sends the next frame of a message and returns its size. It removes the
-                message after its last frame.
+            send_frame: Sends the next frame of a message and returns the frame's size. It must
+                remove the message from the queue after sending the last frame.
         """
         key, queue = next(iter(self.queues.items()))
         self.queues.move_to_end(key)

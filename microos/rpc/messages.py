@@ -1,8 +1,8 @@
 """The wire format of the RPC channel between two nodes.
 
 Each frame is a MessagePack array `[kind, …]`. The caller assigns call IDs and a process never
-reuses one, so neither calls in opposite directions nor late frames of finished calls can be
-confused.
+reuses one, so a late frame from a finished call can't be mistaken for part of a new one. Calls in
+opposite directions are tracked separately.
 
 | kind | frame | sent by | meaning |
 |---|---|---|---|
@@ -42,10 +42,10 @@ ERROR_NAME_CHARS = 64
 MESSAGE_BYTES = 4 * limits.KIB
 FACTS_MAX = 32
 FACT_BYTES = 16 * limits.KIB
-"""The maximum length of a string or bytes fact, sized to hold a traceback."""
+"""The maximum length of a string or bytes value in `error.facts`, sized to hold a traceback."""
 
 FACTS_BYTES = 48 * limits.KIB
-"""The byte budget shared by a failure's facts, subclass fields and cause messages."""
+"""The combined size limit for an error's `facts`, custom attributes and cause messages."""
 assert MESSAGE_BYTES + FACTS_BYTES + FACT_BYTES <= limits.RPC_FRAME_MAX
 
 CAUSES_MAX = 8
@@ -75,14 +75,14 @@ class CancelReason(IntEnum):
     """Why a call was cancelled."""
 
     UNKNOWN = 0
-    """A reason added by a newer version."""
+    """An unrecognized reason, sent by a newer version of microos."""
     CALLER = 1
     """The task that made the call was cancelled."""
     DEADLINE = 2
     HEDGE = 3
-    """Another instance responded first."""
+    """The call was hedged, and another instance responded first."""
     CONNECTION_LOST = 4
-    """Never sent on the wire, because each side detects the loss itself."""
+    """The connection was lost. This is never sent, because each side detects the loss itself."""
 
     @classmethod
     def _missing_(cls, value: object) -> "CancelReason":
@@ -93,18 +93,20 @@ RETURNS_ITEMS = 1
 TAKES_ITEMS = 2
 JSON = 4
 COMMAND = 8
-"""Call flags. In order: the caller reads a stream of results; it sends a stream of arguments; the
-arguments and result are JSON; the call is made for an admin command rather than the caller's
-service.
+"""Call flags. `RETURNS_ITEMS` marks a server-streaming call and `TAKES_ITEMS` a client-streaming
+one. `JSON` means that the arguments and result are encoded as JSON, and `COMMAND` that the call is
+made on behalf of an admin command rather than the caller's service.
 """
 
 LONG_POLL = 16
-"""Flags a call that spends most of its time waiting, so that it is budgeted like a stream."""
+"""Marks a long poll, which is mostly idle and so is subject to the concurrency limit for
+streams.
+"""
 
 STREAMS = RETURNS_ITEMS | TAKES_ITEMS
 
 DEPTH_SHIFT = 8
-"""The flag bits from here up hold the call's nesting depth (`lanes.py`)."""
+"""The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 
 INTERNAL_PREFIX = "microos."
 """The prefix of the endpoints that microos itself serves."""
@@ -117,13 +119,13 @@ class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The callee's load, piggybacked on every response."""
 
     in_flight: Count
-    """The service's running and queued calls, excluding this one."""
+    """The number of running and queued calls to the service, excluding this one."""
     service_us: Count
-    """How long the handler took, in microseconds."""
+    """The handler's execution time, in microseconds."""
     cap: Count = 1
-    """How many calls the service can run in parallel."""
+    """The number of calls that the service can run in parallel."""
     flags: Count = 0
-    """A bit field in which 1 means that the callee is draining."""
+    """Status flags. The lowest bit is set if the callee is draining."""
 
 
 class HandlerResponse(msgspec.Struct, frozen=True):
@@ -150,12 +152,13 @@ class CallFrame(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
     """The caller's span context: a 16-byte trace ID, an 8-byte span ID, and a sampled flag."""
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
-    """The access token of the calling account (`auth/_tokens.py`). A decimal number refers to the
-    token of the earlier call with that ID. Chunked calls always carry the full token.
+    """The access token of the calling account (`auth/_tokens.py`). A decimal number is a reference
+    to the token sent with the earlier call that had this ID. Chunked calls always carry the full
+    token.
     """
     sent_ms: Count | None = None
-    """The caller's monotonic clock when `budget_ms` was computed. If None, no transit time is
-    deducted.
+    """The time on the caller's monotonic clock at which `budget_ms` was computed. If this is None,
+    the callee doesn't subtract the transit time from the budget.
     """
 
 
@@ -165,7 +168,7 @@ class ResponseFrame(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=Fals
     id: Id
     load: LoadReport | None
     size: Count
-    """See `CallFrame.size`."""
+    """The length of the full body in bytes if it is chunked, and otherwise 0."""
     body: BodyChunk
     metadata: Metadata | None = None
 
@@ -180,7 +183,7 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One error in the chain that made a handler fail. See `FailureFrame` for the fields."""
+    """One error in the `__cause__` chain of a failure. The fields match those of `FailureFrame`."""
 
     error: ShortString
     reason: ShortString
@@ -204,7 +207,7 @@ class FailureFrame(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False
     """Seconds to wait before retrying, or -1 if unspecified."""
     facts: Facts | None = None
     blobs: Blobs | None = None
-    """Facts with bytes values, kept apart because msgspec can't decode `str | bytes`."""
+    """The bytes values in `facts`, sent separately because msgspec can't decode `str | bytes`."""
     subclass: ErrorSubclass | None = None
     causes: Annotated[list[ErrorCause], Meta(max_length=CAUSES_MAX)] = []
     """The `__cause__` chain of a `RemoteError`, ending with the root cause."""
@@ -232,16 +235,16 @@ class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False
     """A request for a reading of the caller's clock."""
 
     requested_ms: Count
-    """The callee's monotonic clock."""
+    """The time on the callee's monotonic clock at which the request was sent."""
 
 
 class ClockResponse(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """The response to a `ClockRequest`."""
 
     requested_ms: Count
-    """Copied from the request."""
+    """The `requested_ms` value from the corresponding `ClockRequest`."""
     sent_ms: Count
-    """The caller's monotonic clock."""
+    """The time on the caller's monotonic clock at which the response was sent."""
 
 
 Frame: TypeAlias = (

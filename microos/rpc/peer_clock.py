@@ -1,13 +1,14 @@
 """Converts a caller's deadline to the callee's clock, however long the call was in transit.
 
-A call carries its remaining time, but that alone would ignore any time spent in the caller's outbox
-or in the socket buffer of a suspended callee. So it also carries its send time on the caller's
-monotonic clock, and the callee tracks the smallest *offset* (arrival time - send time) it has seen.
+A call carries the time remaining until its deadline, but that value doesn't account for time spent
+in the caller's outbox or in the socket buffer of a suspended callee. So it also carries its send
+time on the caller's monotonic clock, and the callee tracks the smallest *offset* (arrival time -
+send time) it has seen.
 
 A call whose offset is close to that minimum arrived promptly and starts immediately. A larger
-offset proves nothing, because the clocks may have drifted or the caller's machine may have been
-asleep. The callee therefore holds such a call, as it does the first one on a connection, and reads
-the caller's clock before deducting anything:
+offset doesn't necessarily indicate a delay, because the clocks may have drifted or the caller's
+machine may have been asleep. The callee therefore holds such a call, as it does the first call on a
+connection, and reads the caller's clock before subtracting the transit time:
 
     caller                              callee
     CallFrame(sent) ──── delayed ─────▶ held
@@ -25,13 +26,17 @@ from microos.rpc.messages import FOREVER_MS, CallFrame, ClockResponse
 
 TOLERANCE = 0.05
 TOLERANCE_SHARE = 0.01
-"""A delay of up to `TOLERANCE` seconds plus this share of the budget isn't worth a round trip."""
+"""Delays of up to `TOLERANCE` seconds plus this fraction of the call's time budget are ignored,
+since they don't justify a round trip to read the caller's clock.
+"""
 
 DRIFT = 200e-6
-"""Typical clock drift (200 ppm). Drift could mask a delay, so the tolerance shrinks while idle."""
+"""Typical clock drift (200 ppm). Accumulated drift could mask a delay, so the tolerance shrinks the
+longer a connection is idle.
+"""
 
 ROUND_TRIP_MAX = 0.3
-"""If the round trip takes more seconds than this, the `ClockResponse` was probably delayed too."""
+"""A `ClockResponse` with a longer round-trip time, in seconds, is assumed to have been delayed."""
 
 
 class PeerClock:
@@ -42,10 +47,10 @@ class PeerClock:
     def __init__(self, same_clock: bool) -> None:
         self._offset = 0.0 if same_clock else -inf
         self._confirmed = inf
-        """When a call or a clock response last confirmed the offset."""
+        """The time at which the offset was last confirmed by a call or a `ClockResponse`."""
 
     def is_prompt(self, call: CallFrame, deadline: float) -> bool:
-        """Return whether `deadline`, the call's arrival time plus its budget, can be trusted."""
+        """Return whether a call arrived promptly enough to trust its locally computed deadline."""
         if call.sent_ms is None or call.budget_ms == FOREVER_MS:
             return True
         budget = call.budget_ms / 1000.0
@@ -62,9 +67,9 @@ class PeerClock:
     def synchronize(self, response: ClockResponse, now: float) -> None:
         """Update the offset from a reading of the caller's clock."""
         requested, sent = response.requested_ms / 1000.0, response.sent_ms / 1000.0
-        # The true offset lies between `requested - sent` and `now - sent`, and using the upper
-        # bound never expires a call early. After a slow round trip, an earlier estimate in that
-        # range is more accurate.
+        # The true offset lies between `requested - sent` and `now - sent`. We use the upper bound,
+        # so that calls never expire early. After a slow round trip, however, we keep the previous
+        # estimate if it lies in that range, because it is more accurate.
         if (
             now - requested <= ROUND_TRIP_MAX
             or not requested - TOLERANCE <= self._offset + sent <= now

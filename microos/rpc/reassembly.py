@@ -29,8 +29,8 @@ class ReassemblyStatus(Enum):
     MISSING = "missing"
     """An earlier chunk was lost."""
     FULL = "full"
-    """Partial bodies would exceed `limits.RPC_REASSEMBLY_MAX` on this link, or
-    `limits.RPC_REASSEMBLY_TOTAL` across all links.
+    """The chunk would exceed the buffer limit for this link (`limits.RPC_REASSEMBLY_MAX`) or for
+    the whole node (`limits.RPC_REASSEMBLY_TOTAL`).
     """
 
 
@@ -41,7 +41,7 @@ class ReassemblyTotal:
 
 
 class BodyReassembler(Generic[FirstFrame]):
-    """Buffers the partial bodies of either calls or responses, each with its first frame."""
+    """Buffers partially received call or response bodies, together with their first frames."""
 
     def __init__(self, total: ReassemblyTotal) -> None:
         self._total = total

@@ -7,7 +7,7 @@
 
 A context variable isn't enough by itself, because ASGI servers run the lifespan and requests as
 sibling tasks, so a request may not see a value set during the lifespan (Kludex/uvicorn#1151).
-That's why `nodes` lists the open nodes in this process. Only `current_node` reads it.
+`nodes` therefore keeps a process-wide registry of open nodes, which only `current_node` reads.
 """
 
 import os
@@ -46,12 +46,12 @@ class Call(msgspec.Struct, frozen=True):
     """
 
     caller: str
-    """The name of the calling service, or an empty string if the caller has none. It comes from the
-    connection and can't be set through metadata.
+    """The name of the calling service, or an empty string if the caller isn't a service. The name
+    is taken from the connection, so it can't be overridden through metadata.
     """
 
     deadline: float
-    """When the caller stops waiting, in seconds on this node's monotonic clock, or `inf`."""
+    """The time at which the call times out, in seconds on this node's monotonic clock, or `inf`."""
 
     metadata: Mapping[str, str]
     """The metadata set by the caller's middleware. Its keys are case-insensitive."""
@@ -63,10 +63,10 @@ class Call(msgspec.Struct, frozen=True):
     """The endpoint name, as `service.function`."""
 
     reply_metadata: dict[str, str] = {}
-    """Metadata to send back with the response. The caller's middleware can read what you add."""
+    """Metadata to send back with the response. Entries you add are visible to caller middleware."""
 
     identity: Identity | None = None
-    """The account on whose behalf the call is made, or None if it has no valid token."""
+    """The account on whose behalf the call is made, or None if the call carries no valid token."""
 
     node: str = ""
     """The ID of the calling node, taken from the connection."""
@@ -122,16 +122,17 @@ def register_node(node: Any) -> None:
 
 
 def unregister_node(node: Any) -> None:
-    """Remove `node` from the open nodes, if it is among them."""
+    """Remove `node` from the registry of open nodes, if present."""
     nodes.pop(node, None)
 
 
 class call_context(HandlerDeadline):
-    """Makes `node` and `call` current, so that the call's deadline propagates to nested calls.
+    """Sets the current node and call, so that the call's deadline propagates to nested calls.
 
-    They become current on construction, and leaving the block restores the previous values. It also
-    ends the call and its identity for any tasks that the handler left running. This is a class
-    because every handler runs inside one, and a generator-based context manager is slower.
+    The context variables are set on construction and restored when the block exits. Exiting also
+    invalidates the call and its identity, so that tasks the handler left running can no longer use
+    them. This is a class rather than a generator-based context manager because it wraps every
+    handler and must be fast.
     """
 
     __slots__ = ("_acting", "_call_token", "_deadline_token", "_node_token", "_user_token", "call")

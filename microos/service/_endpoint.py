@@ -1,13 +1,13 @@
 """Endpoints: the name, options and serialization of a declared handler.
 
-`TypedContract` holds what a caller needs, and `Endpoint` adds what the callee needs.
+`TypedContract` implements the client side, and `Endpoint` extends it with the server side.
 
     caller   encode(arguments) ──bytes──▶ arguments(body) ──▶ handler    callee
              decode(body)      ◀──bytes── result(value)   ◀──
 
 The caller passes an endpoint to the router as its `EndpointContract`. The callee validates both the
 arguments, before the handler runs, and the result, before it is sent. All four steps run
-application code, so they belong in the application's thread.
+application code, so they must run in the application's thread.
 """
 
 from __future__ import annotations
@@ -141,14 +141,14 @@ class TypedContract:
             RemoteProtocolError: If the result isn't of the declared type.
         """
         if self.yields:
-            return None  # The stream has ended.
+            return None  # Streams have no final result.
         try:
             return self.result_codec.decode(body)
         except InvalidValueError as error:
             raise RemoteProtocolError(
                 f"{self.name}: this caller declares the result as {type_name(self.returns)}, but "
-                f"the handler returned something else: {error}; declare the type that "
-                "the handler returns"
+                f"the handler returned a different type: {error}; update the declaration to match "
+                "the handler"
             ) from error
 
 
@@ -195,11 +195,11 @@ class Endpoint(TypedContract):
         self.public = public
         streams = [i for i, parameter in enumerate(signature.parameters) if parameter.is_stream]
         self.stream_index = streams[0] if streams else None
-        """The position of the stream parameter, if there is one."""
+        """The index of the parameter that receives the caller's stream, if there is one."""
         self.takes = signature.parameters[streams[0]].kind if streams else None
         """The item type of the stream parameter."""
         self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
-        """All parameters except the stream."""
+        """The handler's parameters, excluding the stream parameter."""
         self._item_codec = codec_of(self.takes, name)
         self._set_arguments()
 
@@ -249,10 +249,10 @@ class Endpoint(TypedContract):
     # Callee side.
 
     def check_streams(self, flags: int) -> None:
-        """Check that the caller and the handler agree on which sides stream.
+        """Check that the caller and the handler agree on whether input and output are streamed.
 
         Raises:
-            RejectedError: With reason `bad_request`, if they don't.
+            RejectedError: With reason `bad_request`, if they disagree.
         """
         mismatch = ""
         if bool(flags & RETURNS_ITEMS) != self.yields:
@@ -266,7 +266,7 @@ class Endpoint(TypedContract):
             mismatch = (
                 f"its argument {self.stream_index + 1} must be an async iterator"
                 if self.stream_index is not None
-                else "none of its arguments can be an async iterator"
+                else "it does not accept a stream, so no argument may be an async iterator"
             )
         if mismatch:
             message = f"{self.name} was not called: {mismatch}"
@@ -278,7 +278,7 @@ class Endpoint(TypedContract):
         """Decode the arguments from a request body, omitting those left at their defaults.
 
         Raises:
-            RejectedError: With reason `bad_request`, if validation fails. The `path` fact locates
+            RejectedError: With reason `bad_request`, if validation fails. `facts["path"]` locates
                 the invalid value, as in `$[0].id`.
         """
         try:
@@ -294,7 +294,7 @@ class Endpoint(TypedContract):
                 arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
-        if self._has_field_defaults:  # Otherwise the handler would get a `FieldInfo`.
+        if self._has_field_defaults:  # Or the handler's default would be a `FieldInfo`.
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 
@@ -330,7 +330,7 @@ class Endpoint(TypedContract):
             return codec.render(value, self.name) if is_json else codec.encode(value, self.name)
         except TypeError as error:
             if not isinstance(error.__cause__, InvalidValueError):
-                raise  # Raised by one of the value's properties.
+                raise  # A property of the returned object raised this error.
             raise TypeError(
                 f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
                 f"returned something else: {error.__cause__}; fix the return value or the "

@@ -1,15 +1,16 @@
 """Overload protection: rate limiting and adaptive load shedding.
 
 `RateLimiter` admits `rate` calls per second, in bursts of up to `burst`. It is a leaky bucket that
-stores a single number, the theoretical arrival time of the next call. A shared limit is divided
-evenly among the instances, so it needs no coordination and holds however the callers are
-distributed, as long as each instance receives enough calls. An instance whose node has died keeps
-its share for a minute, because it may only be partitioned and still be serving callers on its side.
+stores a single number, the theoretical arrival time of the next call. A shared rate limit is
+divided evenly among the instances, so it needs no coordination and is enforced regardless of how
+callers are distributed, although the full rate is only reached if each instance receives enough
+calls. When a node is declared dead, its share stays reserved for a minute, because the node may
+merely be partitioned and still be serving callers on its side of the partition.
 
 `ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that the calls it
 admits finish before their deadlines. The limit drops by 10% when most calls use more than half
 their time budget, and grows by one for each round of calls that finish in time. A few callers with
-overly short timeouts don't reduce it.
+overly short timeouts aren't enough to lower the limit.
 
 Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA); Jacobson, "Congestion
 avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decrease.
@@ -48,11 +49,11 @@ class RateLimit(msgspec.Struct, frozen=True):
     """
 
     rate: float
-    """Calls per second."""
+    """The maximum sustained rate, in calls per second."""
     burst: int
     """The largest burst of calls that is admitted without delay."""
     shared: bool = False
-    """Whether all instances share the limit."""
+    """Whether the rate limit applies to all instances combined rather than to each one."""
     wait: bool = False
     """Whether excess calls are delayed rather than rejected."""
 
@@ -67,7 +68,8 @@ class RateLimiter:
     """Enforces the rate limit of one endpoint.
 
     Args:
-        instances: Returns how many instances share the limit. It runs on every call.
+        instances: Returns the number of instances that share the rate limit. It is invoked for
+            every incoming call.
     """
 
     def __init__(
@@ -92,11 +94,11 @@ class RateLimiter:
         return limited
 
     def turn(self, now: float, deadline: float) -> float | None:
-        """Admit a call and return when it may start, or None if it can start immediately.
+        """Admit a call and return the time at which it may start, or None if it needn't wait.
 
         Raises:
-            OverloadedError: With reason `rate_limit`, if the call can't wait or would miss its
-                deadline.
+            OverloadedError: With reason `rate_limit`, if the call exceeds the rate limit and
+                waiting is disabled or would overrun the deadline.
         """
         limit = self._limit
         count = max(1, self._instances()) if limit.shared else 1
@@ -155,7 +157,8 @@ class ConcurrencyLimiter:
         is_late = elapsed > LATE_FRACTION * (deadline - started)
         self._late += SMOOTHING * (is_late - self._late)
         if is_late:
-            # Calls that started before the last decrease say nothing about the new limit.
+            # Ignore calls that started before the last decrease, since they don't reflect the new
+            # limit.
             if self._late > 0.5 and started >= self._reduced_at:
                 self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
                 self._reduced_at = started + elapsed

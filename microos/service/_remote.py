@@ -34,7 +34,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 DECLARATION = "__microos_endpoint__"
-"""The attribute that holds the contract of a stub or a declared handler."""
+"""The name of the attribute that stores the `TypedContract` on a stub or a declared handler."""
 
 
 class _RemoteBase:
@@ -170,10 +170,10 @@ def remote(
         returns: The result type. A union such as `Receipt | None` is validated at run time, but
             mypy can't infer it and treats the result as `Any`.
         yields: The item type of a server-streaming endpoint. Use this instead of `returns`.
-        idempotent: Whether repeating a call has no further effect, so that it can safely be retried
-            and hedged. Defaults to False.
+        idempotent: Whether a call can be repeated without additional side effects, which makes it
+            safe to retry and hedge. Defaults to False.
         timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
-            applies, except that streams have no timeout.
+            applies, except to streaming calls, which then have no timeout.
 
     Returns:
         A `Remote` if you pass `returns`, a `RemoteStream` if you pass `yields`, and otherwise a
@@ -209,10 +209,10 @@ def remote(
 
 
 def contract_of(callee: object) -> TypedContract:
-    """Return the contract of a stub or a declared handler.
+    """Return the `TypedContract` of a client stub or a declared handler.
 
     Raises:
-        TypeError: If `callee` is neither.
+        TypeError: If `callee` is neither a stub nor a declared handler.
     """
     declared = getattr(callee, DECLARATION, None)
     if isinstance(declared, TypedContract):
@@ -223,6 +223,6 @@ def contract_of(callee: object) -> TypedContract:
             "result as returns=..., or must decorate a function"
         )
     raise TypeError(
-        f"cannot call {callee!r}: it is neither a remote nor a declared handler; pass "
+        f"cannot call {callee!r}: expected a client stub or a declared handler; pass "
         'microos.remote("service.function", returns=...), or decorate it with @service.rpc'
     )

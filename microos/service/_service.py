@@ -62,7 +62,8 @@ class _SubscriberEndpoint(Endpoint):
 
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
         super().__init__(service, handler, internal=True, timeout=timeout)
-        # An event is sent without its value, so `Event[Order]` is decoded as `Event`.
+        # The `Event` is sent separately from its value, so decode `Event[Order]` as a plain
+        # `Event`.
         self.parameters = tuple(
             msgspec.structs.replace(each, kind=Event) if get_origin(each.kind) is Event else each
             for each in self.parameters
@@ -70,7 +71,7 @@ class _SubscriberEndpoint(Endpoint):
         self._set_arguments()
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
-        """Decode the arguments, and put the value back into the event that was sent without it."""
+        """Decode the arguments, and reattach the value to the `Event`, which is sent without it."""
         decoded = super().arguments(body, is_json=is_json)
         if isinstance(decoded[-1], Event):
             decoded = (decoded[0], msgspec.structs.replace(decoded[-1], value=decoded[0]))
@@ -84,13 +85,14 @@ class Service:
     """A named group of RPC endpoints, message handlers, health checks and leader tasks.
 
     Declare handlers with the service's decorators, then pass the service to `open` to serve it.
-    Every node that does so becomes an instance of the service.
+    Every node that serves it becomes an instance of the service.
 
     Args:
         name: The service name, 1 to 128 characters long. The same limit applies to each full
             endpoint name, `service.function`.
-        version: The version to announce. Defaults to `"0"`. Calls go to every version unless they
-            select one or you split the traffic with `node.routes`.
+        version: The version to announce. Defaults to `"0"`. Calls are balanced across all versions,
+            unless the caller requests a specific version or you split the traffic with
+            `node.routes`.
         labels: Optional string key-value pairs to announce, which callers can select by.
         adaptive_limit: Whether to shed load when queueing would make calls miss their deadlines.
             Shed calls are retried on other instances. Don't enable this if handlers usually need
@@ -173,9 +175,9 @@ class Service:
         Args:
             name: The service name.
             url: The base URL, such as `"http://10.0.0.9:8080"`.
-            health: A path under `url` that the node polls every 10 seconds. The instance becomes
-                critical if the request times out after 2 seconds or the status is 400 or above. By
-                default there is no health check.
+            health: A path under `url` that the node polls every 10 seconds. The health check fails
+                if the request times out after 2 seconds or the status is 400 or above. By default
+                there is no health check.
             version: The version to announce. Defaults to `"0"`.
             labels: Optional string key-value pairs to announce.
 
@@ -203,7 +205,7 @@ class Service:
 
     @property
     def _uses_threads(self) -> bool:
-        """Whether any of the service's functions run in worker threads."""
+        """Whether any handler, health check or leader task needs a worker thread."""
         functions = [endpoint.handler for endpoint in self._endpoints.values()]
         functions += [check.function for check in self._checks.values()]
         functions += [task.function for task in self._leader_tasks.values()]
@@ -245,19 +247,20 @@ class Service:
         """Declare an RPC endpoint. Use it as `@service.rpc` or `@service.rpc(...)`.
 
         The endpoint is named `service.function`. Its arguments and result are validated against the
-        handler's annotations. An `async def` handler is cancelled when the caller gives up.
+        handler's annotations. An `async def` handler is cancelled if the call times out or the
+        caller cancels it.
 
         Args:
             handler: A function with annotated positional parameters and an annotated result. `def`
                 functions run in a worker thread. A generator streams its results, and a parameter
                 of type `AsyncIterator[T]` (`Iterator[T]` in a `def` function) receives a stream.
-            idempotent: Whether repeating a call has no further effect, so that it can safely be
-                retried and hedged. Defaults to False.
+            idempotent: Whether a call can be repeated without additional side effects, which makes
+                it safe to retry and hedge. Defaults to False.
             timeout: The default timeout for calls, in seconds. If None, the `rpc.timeout` setting
-                applies, except that streams have no timeout.
+                applies, except to streaming calls, which then have no timeout.
             rate: A rate limit in calls per second per instance. Excess calls fail with
-                `OverloadedError`, whose `retry_after` fact is the seconds to wait. By default there
-                is no limit.
+                `OverloadedError`, whose `facts["retry_after"]` is the number of seconds to wait. By
+                default there is no limit.
             burst: The largest burst of calls to admit. Defaults to a tenth of `rate`, but at least
                 1.
             shared: Whether `rate` applies to all instances combined. Defaults to False.
@@ -267,8 +270,8 @@ class Service:
                 Defaults to False.
             scope: A scope that the caller's account must have, such as `"orders:write"`. By default
                 none is required.
-            public: Whether to allow calls without a token, unless a rule denies them. Defaults to
-                False.
+            public: Whether to allow unauthenticated calls, unless an authorization rule denies
+                them. Defaults to False.
 
         Returns:
             The handler itself, so you can still call it directly; or a decorator, if `handler` is
@@ -299,7 +302,7 @@ class Service:
                 burst_size = max(1, round(rate / 10)) if burst is None else burst
                 limit = RateLimit(rate, burst_size, shared, wait)
             elif burst is not None or shared or wait:
-                raise TypeError(f"{self.name}: burst, shared and wait need a rate")
+                raise TypeError(f"{self.name}: `burst`, `shared` and `wait` require `rate`")
             endpoint = Endpoint(
                 self.name,
                 handler,
@@ -336,14 +339,14 @@ class Service:
         Args:
             patterns: One or more topic patterns, in which `*` matches one word and `**` any number
                 of words.
-            group: The consumer group. Each message goes to only one subscriber per group; without a
-                group, every instance receives it. Required with `durable=True`, because the cluster
-                stores the group's offsets under this name.
+            group: The consumer group. Each message is delivered to only one subscriber per group;
+                without a group, every instance receives it. Required with `durable=True`, because
+                the cluster stores the group's offsets under this name.
             timeout: Seconds after which the handler is cancelled. Defaults to 60.
             durable: Whether to handle events at least once. Defaults to False.
             attempts: How many times to try an event before publishing it to the dead-letter topic,
-                which is its own topic followed by `.dlq`. Retries back off exponentially from 1 to
-                60 seconds. Defaults to 20.
+                which is named after the event's topic with the suffix `.dlq`. Retries back off
+                exponentially from 1 to 60 seconds. Defaults to 20.
             ordered: Whether events with the same key are handled one at a time, in order. Defaults
                 to True.
             start: Where the group starts if it doesn't exist yet: `"earliest"` handles the retained
@@ -379,7 +382,7 @@ class Service:
         if start not in (None, "earliest", "latest"):
             raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
         if not durable and (attempts != ATTEMPTS or not ordered or start):
-            raise TypeError(f"{self.name}: attempts, ordered and start need durable=True")
+            raise TypeError(f"{self.name}: attempts, ordered and start require durable=True")
         if durable and not group:
             raise TypeError(
                 f"{self.name}: the durable handler of {patterns[0]!r} must name its group, as in "
@@ -391,8 +394,8 @@ class Service:
             endpoint = _SubscriberEndpoint(self.name, handler, timeout)
             if len(group) > limits.SERVICE_NAME_LENGTH:
                 raise ValueError(
-                    f"{endpoint.name}: its group name has {len(group)} characters, and the limit "
-                    f"is {limits.SERVICE_NAME_LENGTH}; pass a shorter one as `group`"
+                    f"{endpoint.name}: the group name must be at most "
+                    f"{limits.SERVICE_NAME_LENGTH} characters long, got {len(group)}"
                 )
             kinds = [parameter.kind for parameter in endpoint.parameters]
             has_streams = endpoint.yields or endpoint.stream_index is not None
@@ -465,8 +468,8 @@ class Service:
             every: Seconds between the starts of consecutive runs, with ±10% jitter. Defaults to 10.
             timeout: Seconds after which a run counts as failed. Defaults to 2.
             critical: If False, a failure is only a warning. Use that for dependencies that all
-                instances share, so that one broken database doesn't make them all critical.
-                Defaults to True.
+                instances share, so that one broken database doesn't mark every instance as
+                critical. Defaults to True.
             fail_after: The number of consecutive failures needed to change the check's state.
                 Defaults to 1.
 
@@ -487,14 +490,14 @@ class Service:
         """
         if function is not None and not callable(function):
             raise TypeError(
-                f"a check of {self.name!r} must be a function, got {function!r}; decorate a "
-                "function with @service.check(), and the check takes its name"
+                f"a health check for {self.name!r} must be a function, got {function!r}; use "
+                "@service.check() as a decorator, which names the check after the function"
             )
         require_seconds("every", every)
         require_seconds("timeout", timeout)
         if not (every > 0.0 and timeout > 0.0 and fail_after >= 1):
             raise ValueError(
-                f"a check of {self.name!r} needs a positive `every` and `timeout` and a "
+                f"a health check for {self.name!r} requires a positive `every` and `timeout` and a "
                 f"`fail_after` of at least 1, got {every}, {timeout} and {fail_after}"
             )
 
@@ -554,12 +557,12 @@ class Service:
         name = function.__name__
         if isgeneratorfunction(function) or isasyncgenfunction(function):
             raise TypeError(
-                f"the leader task {self.name}.{name} yields, so it would never run; remove `yield`"
+                f"the leader task {self.name}.{name} must not be a generator; remove `yield`"
             )
         if len(signature(function).parameters) > 1:
             raise TypeError(
-                f"the leader task {self.name}.{name} has several parameters; it can only take the "
-                "lease, so remove the others"
+                f"the leader task {self.name}.{name} has too many parameters; it must take "
+                "either no arguments or only the lease"
             )
         if name in self._leader_tasks:
             raise ValueError(

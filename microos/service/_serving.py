@@ -8,17 +8,18 @@ An error must accurately describe the caller's *own* request, so only these are 
 - a `RejectedError` that the application created, or whose class it defined;
 - an `UnavailableError` that middleware created before the handler started.
 
-Everything else becomes a `RemoteError` with an ID, which is also logged with the traceback. That
-includes errors from nested calls, locks and the KV store: sent unchanged, they would claim that
-nothing had happened, or that the caller's request was invalid. They are attached as the cause.
+Everything else is wrapped in a `RemoteError` with an ID, which is also logged with the traceback.
+That includes errors from nested calls, locks and the KV store, which are attached as the cause. If
+they were sent unchanged, the caller would wrongly conclude that its call had no effect, or that its
+request was invalid.
 
-`MicroosError.__new__` records who created an error by inspecting the calling frame
+`MicroosError.__new__` records where an error was created by inspecting the calling frame
 (`sys._getframe(1)`): code in a `microos.*` module counts as microos, and anything else as the
-application. So `raise ConflictError(...)` in a handler rejects the call, whereas the same class
-raised by a bucket inside that handler fails it.
+application. So `raise ConflictError(...)` in a handler reaches the caller as a `ConflictError`,
+whereas the same error raised by a bucket inside that handler becomes a `RemoteError`.
 
 This module catches exceptions from application code but lets cancellation propagate. An endpoint's
-middleware is composed once, when the node opens, and costs nothing if there is none. For a
+middleware chain is composed once, when the node opens, and an empty chain adds no overhead. For a
 streaming endpoint, middleware runs until the stream ends.
 """
 
@@ -101,42 +102,44 @@ class HandlerCall(msgspec.Struct):
     caller: str
     """The name of the calling service, taken from the connection."""
     deadline: float
-    """When the caller stops waiting, in seconds on this node's monotonic clock."""
+    """The time at which the call times out, in seconds on this node's monotonic clock."""
 
     attempt: int
     """The attempt number, which starts at 1 and increases with each retry or hedge."""
     reply_metadata: dict[str, str]
     """Metadata to send back with the response."""
     _run: Function
-    """The handler."""
+    """The handler function to invoke at the end of the middleware chain."""
     identity: Identity | None = None
-    """The account on whose behalf the call is made, or None if it has no valid token."""
+    """The account on whose behalf the call is made, or None if the call carries no valid token."""
     node: str = ""
     """The ID of the calling node, taken from the connection."""
 
 
 class HandlerFailed(msgspec.Struct, frozen=True):
-    """A handler raised an exception other than a rejection of its request."""
+    """A handler raised an unexpected exception, as opposed to deliberately rejecting the call."""
 
     _logged_as = ("error", "handler_failed")
 
     endpoint: str
     id: str
-    """Matches the `id` fact of the caller's `RemoteError`."""
+    """The error ID, which the caller receives as `RemoteError.facts["id"]`."""
 
     error: str
     """The exception, as `TypeName: message`."""
 
     traceback: str
-    """Always logged locally, but only sent to the caller if `rpc.remote_traceback` is enabled."""
+    """The formatted traceback. It is always logged locally, but only sent to the caller if
+    `rpc.remote_traceback` is enabled.
+    """
 
 
 Proceed = Callable[[HandlerCall], Awaitable[Any]]
 Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
-"""`async def m(call, proceed): return await proceed(call)`. The first in a list is outermost."""
+"""The signature of handler middleware. The first middleware in a list is the outermost."""
 
 ID_BYTES = 6
-"""The length of the random ID that correlates a `RemoteError` with its log record."""
+"""The length in bytes of the random ID that correlates a `RemoteError` with its log record."""
 
 
 def serve_endpoints(
@@ -223,7 +226,8 @@ def _bind(
         handler = adapter.adapt(partial(send_all, endpoint.handler), has_streams=True)
     else:
         handler = adapter.adapt(endpoint.handler, has_streams=has_streams)
-    # Without middleware or streams, a single hop to the application's thread does all the work.
+    # Fast path: without middleware or streams, decode the arguments, run the handler and encode the
+    # result in a single hop to the application's thread.
     serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
     decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
 
@@ -245,7 +249,7 @@ def _bind(
     outer_node = runner.node if chain is None else node
 
     def run(call: Call, arguments: tuple[Any, ...], function: Function) -> Awaitable[Any]:
-        """Run a function through the middleware."""
+        """Run a function through the middleware chain, if there is one."""
         if chain is None:
             return function(*arguments)
         metadata = Metadata(call.metadata)
@@ -266,7 +270,7 @@ def _bind(
         )
 
     async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:
-        """Serve a call that has streams or middleware."""
+        """Serve a call that uses streaming or middleware, decoding and encoding separately."""
         is_json, streams = bool(incoming.flags & JSON), incoming.streams
         arguments = await decode(incoming)
         function = handler
@@ -339,7 +343,7 @@ def _bind(
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)
-            except (Exception, SystemExit) as error:  # A call must not exit the process.
+            except (Exception, SystemExit) as error:  # A handler must not exit the process.
                 failure = boundary.error_for_caller(endpoint, error)
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
@@ -350,7 +354,11 @@ def _bind(
 
 
 async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
-    """Run a call through its middleware, which may decline it until the handler has started."""
+    """Run a call through the middleware chain.
+
+    An `UnavailableError` that middleware raises before the handler starts is passed to the caller
+    unchanged, so that the call can be retried on another instance.
+    """
     handler, has_started = call._run, False
 
     def start(*arguments: Any) -> Awaitable[Any]:
@@ -383,7 +391,7 @@ def bind_checks(
 def bind_leader_tasks(
     services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> list[BoundLeaderTask]:
-    """Like `bind_checks`, but for leader tasks."""
+    """Pair each leader task of these services with a function that runs it (see `bind_checks`)."""
     tasks = (task for service in services for task in service._leader_tasks.values())
     return [(task, _bind_function(task, application, threads, clock)) for task in tasks]
 
@@ -406,7 +414,7 @@ def _bind_function(
     return lambda *arguments: in_context(activity_context(), run(*arguments))
 
 
-# These functions run in the application's thread. Each has a counterpart for `def` handlers.
+# These functions run in the application's thread, in an `async def` and a `def` variant.
 
 
 async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
@@ -459,7 +467,7 @@ def _stream_results(
 
     def send(value: Any) -> Any:
         item = endpoint.result(value, is_json=is_json)
-        # Stream items are MessagePack, so JSON is wrapped in a binary value.
+        # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
         return send_encoded(encode(item) if is_json else item)
 
     async def run(*arguments: Any) -> None:
@@ -468,7 +476,8 @@ def _stream_results(
             await send_all(send, *arguments)
         except Exception as error:
             failure = error
-        # The response or failure must not overtake the items.
+        # Wait for all items to be delivered, so that the final response or error can't overtake
+        # them.
         results.end()
         try:
             await results.wait_arrived()
@@ -489,7 +498,7 @@ class _ErrorBoundary(NamedTuple):
     passes_errors_through: bool
 
     def error_for_caller(self, called: Endpoint, error: Exception | SystemExit) -> MicroosError:
-        """Return the error that accurately describes a handler's exception to its caller."""
+        """Convert a handler's exception into the error that its caller should receive."""
         unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
         if isinstance(unwrapped, MicroosError) and (
             self.passes_errors_through or _is_for_caller(unwrapped)
@@ -503,11 +512,12 @@ class _ErrorBoundary(NamedTuple):
         """Log a handler's exception, and return a `RemoteError` with the same ID."""
         id, endpoint = self.entropy(ID_BYTES).hex(), called.name
         cause = unwrap_group(error)
-        # Skip the microos frames above the handler.
+        # Omit microos's own frames from the traceback, so that it starts at the handler.
         frame = error.__traceback__
         while frame is not None and frame.tb_frame.f_code is not called.handler.__code__:
             frame = frame.tb_next
-        # `str(error)` is application code and may raise too, which `traceback` handles.
+        # `str(error)` runs application code that may itself raise, but `traceback` guards against
+        # that.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
         text = redact_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
         text = text[: limits.HANDLER_ERROR_LENGTH]
@@ -525,7 +535,7 @@ class _ErrorBoundary(NamedTuple):
 
 
 def _is_for_caller(error: MicroosError) -> bool:
-    """Return whether an error is about the incoming request rather than the handler's own work."""
+    """Return whether an error concerns the request itself and can reach the caller unchanged."""
     return error._origin == "request" or (
         isinstance(error, RejectedError)
         and (error._origin == "application" or is_application_error(error))

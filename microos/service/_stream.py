@@ -5,9 +5,9 @@
 
     await node.call(upload, "report.pdf", chunks())  # chunks() is an async iterator
 
-A streaming call lasts until all its streams have ended (`_cluster/calls/streams.py`). If it streams
-results, the call itself runs in one of the node's tasks, because the caller's task is busy reading
-the items.
+A streaming call lasts until all its streams have ended (`_cluster/calls/streams.py`). A
+server-streaming call runs in one of the node's background tasks, because the caller's own task is
+busy reading the items.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from microos.errors import RejectedError, RemoteError, UnavailableError, Uncerta
 T = TypeVar("T")
 
 StartCall = Callable[[], Awaitable[Any]]
-"""Makes the underlying call, and returns when the stream has ended."""
+"""A function that performs the underlying call and returns when the stream has ended."""
 
 
 class Stream(ClosableIterator[T]):
@@ -71,13 +71,14 @@ class Stream(ClosableIterator[T]):
         """Return the next item.
 
         Raises:
-            MicroosError: Any error that `Node.call` can raise, after all the items that preceded
-                it.
+            MicroosError: Any error that `Node.call` can raise. Items sent before the failure are
+                delivered first.
         """
         try:
             item = await in_node(self._next())
         except UnavailableError as error:
-            # A stopped node rejects the read, but the handler may have started long before.
+            # A stopped node reports that nothing was executed, but that only applies to this read.
+            # The handler may have started long before.
             if error.reason == "stopped" and self._is_started:
                 raise _node_stopped_error() from error
             raise
@@ -87,7 +88,7 @@ class Stream(ClosableIterator[T]):
         return await self._results.receive()
 
     async def aclose(self) -> None:
-        """Cancel the call if it is still running. In the blocking API, this is called `close`."""
+        """Cancel the call if it is still running. The blocking API names this method `close`."""
         self._close()
         if self._is_started:
             with trio.CancelScope(shield=True):
@@ -95,7 +96,8 @@ class Stream(ClosableIterator[T]):
         self._results.end()
 
     async def _acquire(self) -> Release:
-        # `run` must not reference `self`, or `__del__` couldn't fire while it is running.
+        # `run` must not hold a reference to `self`, or an abandoned stream would never be garbage
+        # collected and `__del__` couldn't cancel the call.
         begin, results, ended = self._begin_call, self._results, self._ended
         scope = trio.CancelScope()
 
@@ -137,18 +139,19 @@ async def call_with_arguments(
     Args:
         name: The endpoint name, for error messages.
         encode: Encodes one item from `arguments`.
-        call: Makes the call, given `call_arguments` and `streams=`.
+        call: The function that performs the call. It receives `call_arguments` and `streams=`.
         streams: Holds the result stream, if the call is bidirectional.
 
     Raises:
-        Exception: Whatever `arguments` raised, or else the call's own error. An `UnavailableError`
-            or `RejectedError` from `arguments` would claim that the call had no effect, so it is
-            wrapped in `UncertainError` if the handler may have started.
+        Exception: The exception raised by the `arguments` iterator if there is one, and otherwise
+            the call's own error. An `UnavailableError` or `RejectedError` from the iterator would
+            wrongly imply that the call had no effect, so it is wrapped in `UncertainError` if the
+            handler may have started.
     """
     sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None
     has_invalid_item = False
-    """If true, `failure` rejects this call's own argument and didn't come from the iterator."""
+    """Whether `failure` is a validation error for an item, rather than raised by the iterator."""
 
     def encode_item(item: Any) -> bytes:
         nonlocal has_invalid_item

@@ -73,7 +73,7 @@ class HandlerSignature(NamedTuple):
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Return whether a function was defined with `async def`."""
+    """Return whether a function is a coroutine function or an async generator function."""
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
@@ -114,21 +114,21 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
     if yields and not returns_stream:
         raise TypeError(
-            f"{name}: it yields, but its return annotation is {hints['return']}; declare `-> "
-            f"{_stream_name(of_async)}`"
+            f"{name}: the handler is a generator, but its return annotation is {hints['return']}; "
+            f"declare `-> {_stream_name(of_async)}`"
         )
     if returns_stream and not yields:
         raise TypeError(
-            f"{name}: it returns {hints['return']}, but does not yield; write a generator, "
-            "or return a list"
+            f"{name}: the handler is annotated as returning {hints['return']}, but does not yield; "
+            "make it a generator, or return a list"
         )
     described = [
         _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
     ]
     if sum(parameter.is_stream for parameter in described) > 1:
         raise TypeError(
-            f"{name}: it has more than one stream parameter; use a single stream whose item type "
-            "is a union"
+            f"{name}: a handler cannot have more than one stream parameter; use a single stream "
+            "whose item type is a union"
         )
     return HandlerSignature(tuple(described), returns, yields)
 
@@ -210,7 +210,7 @@ def schema(name: str, signature: HandlerSignature) -> bytes:
                 item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
             except TypeError as error:
                 raise TypeError(
-                    f"{name}: the default of `{parameter.name}` cannot be written as JSON: "
+                    f"{name}: the default of `{parameter.name}` is not JSON serializable: "
                     f"{error}; use a plain value, or None"
                 ) from error
     arguments = {

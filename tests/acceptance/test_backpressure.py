@@ -180,7 +180,7 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
             await use_the_cluster(client)
 
             began = cluster.now
-            with pytest.raises(microos.OverloadedError, match="waited until its deadline"):
+            with pytest.raises(microos.OverloadedError, match="timed out while queued"):
                 await client.call(sleep, 0.0, timeout=1.0)
             assert cluster.now - began == pytest.approx(1.0, abs=0.02)
             assert len(started) == 3 * SLOTS

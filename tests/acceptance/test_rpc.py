@@ -183,7 +183,7 @@ def test_oversized_body_is_rejected_without_losing_the_link() -> None:
             (GROW, limits.RPC_BODY_MAX - 4, RemoteError),
             (GROW, 20 * limits.MIB, RemoteError),
         ):
-            with pytest.raises(error, match="and the limit is"):
+            with pytest.raises(error, match="bytes; the limit is"):
                 await node.call(remote, argument)
             assert await node.call(SWALLOW, b"small") == 5
 

@@ -375,7 +375,7 @@ def test_open_streams_leave_room_for_calls_and_do_not_make_their_instance_slow(
                 stream = await stack.enter_async_context(node.call(feed.tick))
                 assert await anext(stream) == 0
             assert not any(instance.suspect for instance in node.router.statistics().instances)
-            with pytest.raises(OverloadedError, match="waited until its deadline"):
+            with pytest.raises(OverloadedError, match="timed out while queued"):
                 await anext(node.call(feed.tick, timeout=0.5))
             health = microos.remote("microos.health", returns=str)
             assert [await node.call(health, node="n1") for _ in range(20)] == [""] * 20

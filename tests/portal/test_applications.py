@@ -112,7 +112,7 @@ def test_a_node_is_rejected_where_it_would_block_or_hang() -> None:
             return lambda: node.call(price, "book")
 
     with blocking.open(settings=LOCAL) as node:
-        with pytest.raises(RuntimeError, match=r"use the node of `microos\.open`"):
+        with pytest.raises(RuntimeError, match=r"use the node returned by `microos\.open`"):
             trio.run(use_from_trio, node)
     call = asyncio.run(main())
 

@@ -200,7 +200,7 @@ def test_unknown_services_and_services_without_instances_have_different_reasons(
 
 def test_a_misspelled_service_name_gets_a_suggestion() -> None:
     unknown = Shop(0)
-    for known, advice in (("shops", "did you mean 'shops'"), ("mail", "check its name")):
+    for known, advice in (("shops", "did you mean 'shops'"), ("mail", "check the service name")):
         unknown.view.services = ["stock", known]
         with pytest.raises(NoMemberError, match=f"service 'shop'; {advice}"):
             unknown.choose()

@@ -110,14 +110,14 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
         (textlike, "may not contain more than one str-like type"),
         (alien, "Thread objects cannot be encoded"),
         (gives_alien, "Thread objects cannot be encoded"),
-        (sentinel, "the default of `count` cannot be written as JSON"),
+        (sentinel, "the default of `count` is not JSON serializable"),
         (unknown, "cannot be resolved: name 'Missing' is not defined; define the types at module"),
-        (takes_two_streams, "it has more than one stream parameter"),
+        (takes_two_streams, "cannot have more than one stream parameter"),
         (takes_any_stream, "`orders` does not specify an item type"),
-        (gives_stream, "it returns .*AsyncIterator.*, but does not yield"),
+        (gives_stream, "annotated as returning .*AsyncIterator.*, but does not yield"),
         (
             gives_list,
-            "it yields, but its return annotation is list.int.; declare `-> AsyncIterator",
+            "is a generator, but its return annotation is list.int.; declare `-> AsyncIterator",
         ),
         (Shop().sell, "a method cannot be a handler; declare a function that calls it"),
         (plain_with_async_stream, "but the handler is a `def` function; use Iterator.T."),
@@ -256,7 +256,8 @@ def test_a_response_of_another_type_names_both_declarations() -> None:
 
     assert str(caught.value) == (
         "shop.place: this caller declares the result as Receipt, but the handler returned "
-        "something else: Expected `object`, got `int`; declare the type that the handler returns"
+        "a different type: Expected `object`, got `int`; update the declaration to match the "
+        "handler"
     )
 
 

@@ -89,8 +89,8 @@ def test_a_response_of_another_type_names_both_declarations() -> None:
 
     assert str(caught.value) == (
         "payments.charge: this caller declares the result as Receipt, but the handler returned "
-        "something else: Expected `str`, got `int` - at `$.order_id`; declare the type that the "
-        "handler returns"
+        "a different type: Expected `str`, got `int` - at `$.order_id`; update the declaration to "
+        "match the handler"
     )
 
 

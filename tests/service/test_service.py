@@ -52,7 +52,7 @@ def test_a_second_endpoint_of_the_same_name_is_rejected() -> None:
 
     with pytest.raises(ValueError, match="service 'orders' already has an endpoint 'place'"):
         service.rpc(place)
-    with pytest.raises(TypeError, match="it is neither a remote nor a declared handler"):
+    with pytest.raises(TypeError, match="expected a client stub or a declared handler"):
         contract_of(place)
 
 
@@ -121,9 +121,9 @@ def test_invalid_subscriptions_are_rejected_when_declared() -> None:
     for handler in (two_texts, only_event):
         with pytest.raises(TypeError, match="takes the value as its first"):
             service.on("order.*", durable=True, group="mail")(handler)
-    with pytest.raises(TypeError, match="mail: attempts, ordered and start need durable=True"):
+    with pytest.raises(TypeError, match="mail: attempts, ordered and start require durable=True"):
         service.on("order.*", attempts=3)
-    with pytest.raises(TypeError, match="need durable=True"):
+    with pytest.raises(TypeError, match="require durable=True"):
         service.on("order.*", start="latest")
     with pytest.raises(TypeError, match='must name its group, as in group="mail"'):
         service.on("order.*", durable=True)
@@ -133,7 +133,7 @@ def test_invalid_subscriptions_are_rejected_when_declared() -> None:
         service.on("order.#")
     with pytest.raises(ValueError, match=r"mail: expected 1 to 65536 attempts, got 0"):
         service.on("order.*", durable=True, attempts=0)
-    with pytest.raises(ValueError, match="has 129 characters, and the limit is 128"):
+    with pytest.raises(ValueError, match="at most 128 characters long, got 129"):
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
 
 
@@ -151,7 +151,7 @@ def test_invalid_checks_are_rejected_when_declared() -> None:
         service.check(of_table)  # type: ignore[type-var]
     for options in ({"every": 0.0}, {"timeout": float("nan")}, {"fail_after": 0}):
         with pytest.raises(
-            ValueError, match="a check of 'shop' needs a positive `every` and `timeout`"
+            ValueError, match="check for 'shop' requires a positive `every` and `timeout`"
         ):
             service.check(**options)
     with pytest.raises(TypeError, match="every must be a number of seconds, got str '5'"):
@@ -170,11 +170,11 @@ def test_invalid_leader_tasks_are_rejected_when_declared() -> None:
 
     with pytest.raises(ValueError, match="service 'shop' already has a leader task 'audit'"):
         service.leader_task(audit)
-    with pytest.raises(TypeError, match=r"the leader task shop\.two_texts has several parameters"):
+    with pytest.raises(TypeError, match=r"the leader task shop\.two_texts has too many parameters"):
         service.leader_task(two_texts)
     with pytest.raises(TypeError, match=r"write @service\.leader_task without parentheses"):
         service.leader_task(None)  # type: ignore[type-var]
-    with pytest.raises(TypeError, match=r"the leader task shop\.numbers yields"):
+    with pytest.raises(TypeError, match=r"the leader task shop\.numbers must not be a generator"):
         service.leader_task(numbers)
     assert [task.election for task in service._leader_tasks.values()] == ["shop.audit"]
     assert service._uses_threads
