@@ -1,10 +1,10 @@
-"""A single timer that wakes a core at its deadline, with no per-message cost.
+"""A single timer that wakes a protocol core at its deadline, with no per-message cost.
 
-A core's deadline moves with every message, and resetting a timer each time would cost more than
-handling the message. Instead, one task sleeps until the last deadline it saw. It is woken early
-only if the deadline has moved *earlier*, or if it is about to wake up for nothing. An acknowledged
-probe, for example, leaves behind a timeout of a few milliseconds, which would otherwise wake an
-idle process.
+A core's deadline changes with every message, and resetting a timer each time would cost more than
+handling the message. Instead, one task sleeps until the deadline that it last observed. The task is
+rescheduled only if the deadline has moved *earlier*, or if a spurious wakeup is imminent. For
+example, an acknowledged probe leaves behind a stale timeout of a few milliseconds, which would
+otherwise wake an idle process.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import trio
 from microos._base.clock import Clock
 
 EARLY_WAKEUP_WINDOW = 0.02
-"""A sleep that would end within this many seconds is cut short if nothing will be due by then."""
+"""A timer that would fire spuriously within this many seconds is rescheduled immediately."""
 
 
 class Alarm:

@@ -19,7 +19,7 @@ FULL_JITTER: Jitter = (0.0, 1.0)
 
 
 def jittered(delay: float, jitter: Jitter, random: RandomSource) -> float:
-    """Scale `delay` by a random factor, so that nodes that start together drift apart."""
+    """Scale `delay` by a random factor, so that nodes don't retry in lockstep."""
     low, high = jitter
     return delay * (low + (high - low) * random.random())
 
@@ -33,7 +33,7 @@ class Backoff(NamedTuple):
     """Applied by `jittered_delay` after the cap, so a factor above 1 can exceed `maximum`."""
 
     def delay(self, retries: int) -> float:
-        """Return the delay that follows `retries` earlier ones, without jitter."""
+        """Return the delay, without jitter, after `retries` previous retries."""
         # Limiting the exponent prevents an overflow during a long outage.
         return min(self.maximum, self.initial * 2.0 ** min(retries, 64))
 

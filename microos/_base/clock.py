@@ -53,10 +53,10 @@ class SystemClock:
         self.spawn: Callable[[Callable[[], Awaitable[None]]], object] = (
             trio.lowlevel.spawn_system_task
         )
-        """Spawns the task behind `call_at`. Exceptions from the callback propagate out of it."""
+        """Spawns the task behind `call_at`. Callback exceptions propagate from that task."""
 
     def now(self) -> float:
-        # This runs several times per RPC, so replace the method with the loop's own.
+        # This is called several times per RPC, so rebind it to the event loop clock's own method.
         self.now = trio.lowlevel.current_clock().current_time  # type: ignore[method-assign]
         return self.now()
 

@@ -29,7 +29,8 @@ ENCODE_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 
 def type_name(of: Any) -> str:
     """Format a type as it is written in source code, such as `list[int]` or `int | None`."""
-    if get_origin(of) is Annotated:  # Constraints have long reprs, and errors explain them anyway.
+    # Omit constraints, which are verbose and already described by validation errors.
+    if get_origin(of) is Annotated:
         return type_name(of.__origin__)
     return of.__name__ if isinstance(of, type) else str(of)
 
@@ -39,7 +40,7 @@ DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Decoder(Generic[T]):
-    """A reusable decoder for one type. It is built on first use, because building it is slow."""
+    """A reusable decoder for one type, compiled lazily because compilation is slow."""
 
     def __init__(self, of: Any) -> None:
         self._type = of

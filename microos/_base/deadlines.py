@@ -28,10 +28,11 @@ BUCKETS_MIN = 64
 
 
 class DeadlineQueue(Generic[K]):
-    """Keys with deadlines, bucketed by the tick in which they expire.
+    """A set of keys with deadlines, bucketed by the tick in which they expire.
 
     Args:
-        tick: The width of a bucket in seconds, and so the most that a deadline can be late.
+        tick: The width of a bucket in seconds, which is also the maximum delay in reporting an
+            expired deadline.
     """
 
     def __init__(self, tick: float = 0.01) -> None:
@@ -97,9 +98,7 @@ class DeadlineQueue(Generic[K]):
         assert len(self._buckets) <= self._buckets_max
 
     def _open(self, number: int) -> dict[K, None]:
-        """Create a bucket, first sweeping empty ones if the count has doubled since the last
-        sweep.
-        """
+        """Create a bucket, sweeping out empty buckets whenever the bucket count has doubled."""
         if len(self._buckets) >= self._buckets_max:
             self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket}
             self._order = list(self._buckets)

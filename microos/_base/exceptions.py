@@ -26,7 +26,7 @@ def error_from_name(name: str, message: str, reason: str) -> MicroosError:
 
 
 def public_error_name(error: MicroosError) -> str:
-    """Return the name of the error's nearest class in `microos.errors`, which every peer has."""
+    """Return the name of the error's closest public base class, which peers can reconstruct."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
 
 
@@ -45,19 +45,20 @@ def is_microos_module(module: str) -> bool:
 
 
 def mark_as_request_error(error: E) -> E:
-    """Mark an error as describing the incoming request, so that the caller gets it unchanged.
+    """Mark an error as caused by the incoming request, so that it reaches the caller unchanged.
 
-    Any other error that microos raises while it serves a call counts as a failure of the handler.
+    Any other error that microos raises while serving a call is reported as a handler failure.
     """
     vars(error)["_origin"] = "request"
     return error
 
 
 def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> None:
-    """Report an incomplete handover when the node's block has already raised `error`.
+    """Report an incomplete handover when the node's `async with` block has already raised `error`.
 
-    A real error takes priority and gets a note. Cancellation, Ctrl-C and `sys.exit(0)` merely ask
-    the process to stop and usually result in exit code 0, so `failure` is raised in their place.
+    If `error` is a genuine failure, it takes priority, and `failure` is attached to it as a note.
+    Cancellation, Ctrl-C and `sys.exit(0)` are only requests to stop and usually result in exit code
+    0, so in those cases `failure` is raised instead.
     """
     if (
         isinstance(error, Exception | GeneratorExit)

@@ -15,13 +15,13 @@ from typing import Any
 
 
 def export_lazily(namespace: dict[str, Any]) -> None:
-    """Give the calling package a `__getattr__` and a `__dir__` for the names in its `__all__`."""
+    """Install `__getattr__` and `__dir__` in the calling package, to load its `__all__` lazily."""
     code, package = sys._getframe(1).f_code, namespace["__name__"]
 
     def __getattr__(name: str) -> object:
         if name not in namespace["__all__"]:
-            # Make `microos.kv` work even without `import microos.kv`, so that it never depends on
-            # what happens to have been imported already.
+            # Support `microos.kv` without an explicit `import microos.kv`, so that attribute access
+            # never depends on import order.
             if package == "microos" and name in PUBLIC_MODULES:
                 return import_module(f"microos.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
@@ -67,7 +67,7 @@ def _imports(code: CodeType) -> dict[str, tuple[str, str]]:
 
 
 def _unavailable(name: str, error: ImportError) -> object:
-    """Return a stand-in that names the missing extra when it is called.
+    """Return a placeholder class that raises an `ImportError` naming the missing extra when used.
 
     Raising immediately would break `import *` and `help()` for the rest of the package.
     """

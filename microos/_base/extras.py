@@ -1,8 +1,8 @@
-"""The optional dependencies, and the error message for a missing one.
+"""Optional dependencies, and the error message shown when one is missing.
 
-microos is not on PyPI, where anybody could claim its name. The message therefore suggests
-installing the extra's requirements directly, which works from any directory and however microos was
-installed.
+microos is not published on PyPI, so a package with that name could belong to anyone. The message
+therefore suggests installing the extra's requirements directly, which works from any directory and
+regardless of how microos was installed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ REQUIREMENTS = {
     "requests": ["requests>=2.32"],
     "yaml": ["pyyaml>=6"],
 }
-"""The extras of pyproject.toml, repeated because a vendored copy has no package metadata."""
+"""The extras from pyproject.toml, duplicated here because vendored copies lack package metadata."""
 
 
 def extra_of(error: ImportError) -> str | None:

@@ -105,7 +105,7 @@ def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[st
 
 
 def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
-    """Split values keyed by dotted name into the top-level ones and those of each section."""
+    """Split values keyed by dotted name into top-level values and per-section values."""
     plain: dict[str, Any] = {}
     sections: dict[str, dict[str, Any]] = {}
     for name, value in values.items():
@@ -118,7 +118,7 @@ def split_by_section(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[st
 
 
 def replace_fields(value: Any, changes: Mapping[str, Any]) -> Any:
-    """Return a copy of a section with `changes`, keyed by dotted name, applied."""
+    """Return a copy of a section with `changes` applied. The changes are keyed by dotted name."""
     plain, sections = split_by_section(changes)
     changed = {
         name: replace_fields(getattr(value, name), inner) for name, inner in sections.items()
@@ -157,7 +157,7 @@ def unknown_field_error(
     Args:
         spelled: Formats a field name the way that the source of `given` would spell it.
     """
-    from difflib import get_close_matches  # Only needed after a typo.
+    from difflib import get_close_matches  # Import lazily, as this is only an error path.
 
     close = get_close_matches(name, names, 1)
     advice = f"did you mean {spelled(close[0])}?" if close else "remove it"

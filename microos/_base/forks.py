@@ -21,7 +21,7 @@ process = os.getpid()
 """The current process ID, cached because reading a variable is faster than `os.getpid()`."""
 
 _has_forked = ContextVar("microos_has_forked", default=False)
-"""True in a child, but only in the task that called `fork`."""
+"""True in a forked child process, but only within the task that called `fork`."""
 
 _open: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary()
 
@@ -59,7 +59,7 @@ async def exit_if_forked(function: Callable[..., Awaitable[T]], *arguments: obje
     try:
         return await function(*arguments)
     finally:
-        # If another task forked, the child is only cancelling this one on its way out.
+        # If a different task forked, this task is merely being cancelled as the child exits.
         if process != parent and _has_forked.get():
             exit_child(sys.exception())
 
@@ -69,7 +69,7 @@ def _close_all() -> None:
     process = os.getpid()
     _has_forked.set(True)
     for owner, close in list(_open.items()):
-        with suppress(Exception):  # One failure mustn't leave the rest open.
+        with suppress(Exception):  # Close the remaining resources even if one fails.
             close(owner)
     _open.clear()
 

@@ -29,8 +29,10 @@ R = TypeVar("R")
 ANY_THREAD_MARKER = "__any_thread__"
 
 call_depth: ContextVar[int] = ContextVar("call_depth", default=0)
-"""The number of handlers that are waiting for the current code. Each depth has its own concurrency
-budget, so nested calls never wait for capacity that their own callers hold (`rpc/lanes.py`).
+"""The nesting depth of the current call, which is the number of handlers waiting on it.
+
+Each depth has its own concurrency limit, so nested calls never wait for capacity that their own
+callers hold (`rpc/lanes.py`).
 """
 
 
@@ -59,7 +61,7 @@ Executor = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs a function in the application's thread on behalf of one of the node's tasks."""
 
 _in_caller: set[int] = set()
-"""The IDs of the marked code objects, because a coroutine does not refer to its function."""
+"""The code object IDs of `in_caller` functions, since coroutines expose only their code."""
 
 
 class _Caller(threading.local):

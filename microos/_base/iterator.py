@@ -59,7 +59,8 @@ class ClosableIterator(Handle, Generic[T]):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        if self._process == forks.process:  # In a forked child, the resources are the parent's.
+        # A forked child must not release its parent's resources.
+        if self._process == forks.process:
             await self.aclose()
 
     async def aclose(self) -> None:
@@ -80,14 +81,15 @@ class ClosableIterator(Handle, Generic[T]):
 
     def __del__(self) -> None:
         if self._release is not None and self._process == forks.process:
-            # The garbage collector can run in any thread, in the middle of any function.
+            # Defer the release, because the garbage collector can run in any thread at any time.
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(self._release)
 
     async def _start(self) -> None:
         if not self._is_started:
             release = await self._acquire()
-            if release is not None:  # Server-backed buckets have none, and work without trio.
+            # Buckets on external servers have no release callback, and may run without trio.
+            if release is not None:
                 self._token = trio.lowlevel.current_trio_token()
             self._process, self._release, self._is_started = forks.process, release, True
 
@@ -99,9 +101,9 @@ class ClosableIterator(Handle, Generic[T]):
         return await self._receive()
 
     async def _unless_closed(self, wait: Awaitable[R]) -> R:
-        """Await something that may block indefinitely, ending the iteration on `aclose`."""
+        """Await a possibly unbounded operation, ending the iteration if `aclose` is called."""
         if not trio.lowlevel.in_trio_task():
-            return await wait  # Server-backed buckets check `_is_closed` between polls.
+            return await wait  # Buckets on external servers check `_is_closed` between polls.
         with trio.CancelScope() as scope:
             self._waits += (scope,)
             try:

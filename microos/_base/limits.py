@@ -12,8 +12,9 @@ MIB = 1024 * KIB
 DATAGRAM_HEADER = 25
 DATAGRAM_TRAILER = 4
 DATAGRAM_TAG = 16
-"""The authentication tag, which replaces the trailer in encrypted datagrams. Packets always leave
-room for the longer of the two.
+"""The size of the authentication tag, which replaces the trailer in encrypted datagrams.
+
+Packets always reserve space for the longer of the two.
 """
 
 DATAGRAM_MAX = 64 * KIB
@@ -24,10 +25,10 @@ DATAGRAM_MESSAGES = 256
 
 FRAME_HEADER = 12
 FRAME_MAX = 4 * MIB
-"""The largest frame body on a link. It fits a 1 MiB append, or a single larger entry."""
+"""The maximum size of a frame body. It fits a 1 MiB batch of Raft entries, or one larger entry."""
 
 FRAME_SMALL = 64 * KIB
-"""Longer data is split, which bounds the head-of-line blocking that a Raft frame can suffer."""
+"""Larger payloads are split into frames of this size, to limit head-of-line blocking for Raft."""
 
 # Encryption and admission.
 KEY_SIZE = 32
@@ -35,24 +36,26 @@ KEYS_MAX = 8
 """The capacity of a keyring. Key rotation needs two keys."""
 
 REPLAY_WINDOW = 1024
-"""The size of the replay window. A sender uses one counter for all destinations, so a delayed
-packet's counter may be hundreds behind.
+"""The size of the replay protection window, in packets.
+
+A sender uses one counter for all destinations, so a delayed packet's counter may lag the newest one
+by several hundred.
 """
 
 REGISTERED_MAX = 256
-"""The number of machines in a cluster that uses join tokens, including revoked ones."""
+"""The maximum number of machines, including revoked ones, in a cluster that uses join tokens."""
 
 REGISTERED_SIZE = 60 * KIB
-"""The encoded size of all registered machines, which a new member receives in a single frame."""
+"""The maximum encoded size of the machine registry, which a new member receives in one frame."""
 
 MEMBER_CHANGES = 1000
-"""The number of membership and key changes in the audit trail of a cluster with join tokens."""
+"""The number of membership and key changes retained in the join token audit trail."""
 
 JOIN_TOKENS_MAX = 256
 """The number of join tokens that a cluster stores before it evicts the oldest."""
 
 SENDERS_MAX = 4096
-"""The number of senders whose subkeys and counters are tracked. Only authenticated ones count."""
+"""The maximum number of authenticated senders whose subkeys and packet counters are tracked."""
 
 # Queues. `statistics()` reports the bound, overflow policy and drop count of each.
 LINK_OUTBOX_FRAMES = 4096
@@ -63,11 +66,12 @@ LINK_BULK_BYTES = 4 * MIB
 """The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps them well below it."""
 
 LINKS_MAX = 1024
-"""The number of open connections, inbound and outbound. Any more are rejected."""
+"""The maximum number of open connections, inbound and outbound. Further ones are rejected."""
 
 HANDSHAKES_MAX = 256
-"""The number of accepted connections with a pending handshake. At the limit, the oldest connection
-from the busiest source is closed to make room.
+"""The maximum number of accepted connections with a pending handshake.
+
+At the limit, the oldest connection from the source with the most pending handshakes is closed.
 """
 
 DESCRIPTORS_RESERVED = 64
@@ -75,11 +79,12 @@ DESCRIPTORS_RESERVED = 64
 
 UDP_QUEUE = 4096
 INBOX = 16384
-"""The number of messages and requests queued for a driver. At the limit, datagrams are dropped."""
+"""The capacity of a driver's inbound queue. Datagrams are dropped while it is full."""
 
 LOG_REQUESTS_MAX = INBOX // 2
-"""The number of commands, and separately reads, that a member queues for the Raft log before it
-applies backpressure. The other half of the inbox is reserved for keep-alives.
+"""The number of commands that a member queues for the Raft log before applying backpressure.
+
+The same limit applies separately to reads. The other half of the inbox is reserved for keep-alives.
 """
 
 WATCH_QUEUE = 1
@@ -95,28 +100,30 @@ LABEL_LENGTH = 255
 NAME_LENGTH = 128
 SERVICE_NAME_LENGTH = 128
 BRIEF_MAX = 400
-"""A node's service list is piggybacked on Alive messages up to this size. Peers fetch a larger one
-by its hash.
+"""The maximum size of a service list that is piggybacked on `Alive` messages.
+
+Peers fetch a larger list separately, by its hash.
 """
 
 RECORD_MAX = 1 * MIB
 RECORDS_TOTAL = 128 * MIB
-"""The total size of the member records that a node holds. Further records wait for space."""
+"""The maximum total size of the member records that a node stores. Further records are deferred."""
 
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
 
 COMMAND_MAX = 2 * MIB
-"""The largest Raft log entry."""
+"""The maximum size of a Raft log entry."""
 
 DOCUMENT_MAX = 1 * MIB
 DOCUMENTS_MAX = 100_000
 DOCUMENTS_BYTES_MAX = 64 * MIB
-"""The total size of all config documents, which every node holds in memory and in each snapshot."""
+"""The maximum total size of all config documents, which every node keeps in memory."""
 
 DOCUMENT_DEPTH_MAX = 64
-"""The nesting depth of maps and lists. We can't rely on Python's recursion limit, because the
-remaining stack depth depends on the caller.
+"""The maximum nesting depth of maps and lists in a config document.
+
+We can't rely on Python's recursion limit, because the remaining stack depth depends on the caller.
 """
 
 AUDIT_RECORDS_MAX = 10_000
@@ -124,7 +131,7 @@ HISTORY_VERSIONS = 20
 """The number of versions retained per document, including the current one."""
 
 HISTORY_BYTES_MAX = 2 * MIB
-"""The total size of all earlier versions. The oldest are removed first."""
+"""The maximum total size of all earlier document versions. The oldest are evicted first."""
 
 CONFIG_REASON_LENGTH = 1000
 CONFIG_OVERRIDES = 1024
@@ -132,7 +139,7 @@ CONFIG_VALUES = 1024
 """The size of the LRU cache in which a node stores the last valid state of each typed value."""
 
 CONFIG_SOURCE_MAX = 4 * MIB
-"""The largest file or HTTP response that config documents are read from."""
+"""The maximum size of a file or HTTP response that config documents are loaded from."""
 
 CONFIG_PATH_LENGTH = 256
 LOCK_NAME_LENGTH = 256
@@ -141,12 +148,13 @@ LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
 SESSIONS_MAX = 65_536
 SESSION_TTL_MAX = 86_400.0
-"""The longest that a session can outlive its process, in seconds. This guarantees that a full
-session table eventually frees up.
+"""The maximum number of seconds that a session can outlive its process.
+
+This guarantees that space eventually becomes available in a full session table.
 """
 
 SESSION_WINDOW = 1024
-"""The number of in-flight commands, and of cached results, per session."""
+"""The maximum number of in-flight commands per session, and the number of results cached for it."""
 
 CACHED_RESULT_MAX = 64 * KIB
 
@@ -155,25 +163,26 @@ SEGMENT_BYTES = 8 * MIB
 WAL_BATCH_MAX = 4 * MIB
 SNAPSHOT_CHUNK = 64 * KIB
 SNAPSHOT_MAX = 256 * MIB
-"""The combined state of all state machines. A receiver buffers a whole snapshot to validate it."""
+"""The maximum size of a Raft snapshot, which the receiver must buffer in full to validate it."""
 
 # Calls.
 RPC_CHUNK = 64 * KIB
-"""Longer bodies are split into chunks, so that heartbeats never wait behind one."""
+"""Larger bodies are split into chunks of this size, so that they don't delay heartbeats."""
 
 RPC_FRAME_MAX = RPC_CHUNK + 16 * KIB
-"""One chunk plus its envelope: the endpoint, the metadata and any error details."""
+"""The maximum size of an RPC frame: one chunk plus the endpoint, metadata and any error details."""
 
 RPC_BODY_MAX = 16 * MIB + 64 * KIB
-"""A call's encoded arguments or result: 16 MiB of user data plus encoding overhead."""
+"""The maximum size of a call's encoded arguments or result: 16 MiB plus encoding overhead."""
 
 RPC_CALLS_MAX = 1024
-"""The number of in-flight calls per link, direction and lane (`rpc/lanes.py`). Other callers
-wait.
+"""The maximum number of in-flight calls per link, direction and lane (`rpc/lanes.py`).
+
+Further calls wait for capacity.
 """
 
 RPC_DEPTHS = 16
-"""The number of nesting depths that get their own lane. Deeper calls share the last one."""
+"""The number of call nesting depths with a dedicated lane. Deeper calls share the last lane."""
 
 RPC_WINDOW = 256 * KIB
 """How many bytes of RPC frames are written to a link before waiting for it to drain."""
@@ -182,24 +191,28 @@ RPC_BACKLOG = 16 * MIB
 """While a link's unsent responses in a lane exceed this size, no new handlers start."""
 
 RPC_TOKENS = 64
-"""The number of access tokens cached per link and direction, so that each is sent only once."""
+"""The number of access tokens cached per link and direction, to avoid resending them."""
 
 RPC_REASSEMBLY_MAX = 64 * MIB
-"""The size of partially received bodies per link and direction. A body's chunks arrive in order."""
+"""The maximum size of partially received bodies per link and direction. Chunks arrive in order."""
 
 RPC_REASSEMBLY_TOTAL = 256 * MIB
-"""The size of partially received arguments across all of a node's links."""
+"""The maximum size of partially received call arguments across all of a node's links."""
 
 RPC_REASSEMBLY_TIMEOUT = 60.0
-"""Partially received arguments are dropped after an idle time of up to this many seconds, and at
-least half of it.
+"""The idle timeout for partially received call arguments, in seconds.
+
+Expiry is approximate, so the arguments may be dropped after as little as half this time.
 """
 
 STREAMS_MAX = 4096
-"""The number of open streams or long polls per link, direction and lane. Other callers wait."""
+"""The maximum number of open streams or long polls per link, direction and lane.
+
+Further requests wait for capacity.
+"""
 
 STREAM_ITEM_MAX = 16 * MIB + 32 * KIB
-"""An encoded stream item: 16 MiB of user data plus encoding overhead."""
+"""The maximum size of an encoded stream item: 16 MiB of user data plus encoding overhead."""
 
 STREAM_BATCH_BYTES = 64 * KIB
 STREAM_BATCH_ITEMS = 1024
@@ -214,51 +227,53 @@ RPC_METADATA_PAIRS = 64
 ENDPOINT_LENGTH = 128
 ENDPOINTS_PER_SERVICE = 1024
 SCHEMA_MAX = 64 * KIB
-"""The JSON Schema that an endpoint publishes to other nodes."""
+"""The maximum size of the JSON Schema that an endpoint publishes to other nodes."""
 
 HANDLER_ERROR_LENGTH = 1 * KIB
 TRACEBACK_LENGTH = 8 * KIB
-"""The length of a handler's traceback in characters. An error must fit in one frame, even at 4
-bytes per character.
+"""The maximum length of a handler's traceback in characters.
+
+An error response must fit in one frame, even at 4 bytes per character.
 """
 
 # Transient messages (pub/sub).
 TOPIC_LENGTH = 256
 TOPIC_PATTERNS = 64
-"""The number of topic patterns per subscription."""
+"""The maximum number of topic patterns per subscription."""
 
 MESSAGE_MAX = 1 * MIB
-"""The size of an encoded message. Messages have no flow control, so they must be small."""
+"""The maximum size of an encoded message. It is kept small because messages lack flow control."""
 
 MESSAGES_RUNNING = 1024
-"""The number of messages that a subscriber handles concurrently. Any more are rejected."""
+"""The maximum number of messages that a subscriber handles concurrently. The excess is rejected."""
 
 MESSAGES_WAITING = 1024
 MESSAGES_WAITING_BYTES = 16 * MIB
-"""The buffer of a `subscribe` block. Messages that don't fit are rejected."""
+"""The buffer limits of a `MessageReader`. Messages that arrive while it is full are rejected."""
 
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""
 
 # Durable events.
 EVENT_MAX = 1 * MIB
-"""The size of an event's encoded value, which must fit in a Raft log entry."""
+"""The maximum size of an event's encoded value, which must fit in a Raft log entry."""
 
 EVENT_STRING_LENGTH = 512
-"""The length in characters of a topic, key, ID, origin, or metadata name or value."""
+"""The maximum length in characters of a topic, key, ID, origin, or metadata name or value."""
 
 EVENT_METADATA_PAIRS = 32
 EVENT_BATCH_SIZE = 1024
-"""The number of events per Raft log entry, and per response to a reader."""
+"""The maximum number of events per Raft log entry, and per response to a reader."""
 
 EVENT_BATCH_BYTES = 512 * KIB
-"""The size of the events in one Raft log entry. A larger event gets an entry of its own."""
+"""The maximum total size of the events in one Raft log entry. A larger event is committed alone."""
 
 EVENTS_PER_CHUNK = 32_768
 EVENT_CHUNKS_MAX = 4096
 EVENT_IDS_MAX = 1_000_000
-"""The number of explicit event IDs in the ten-minute deduplication window. At the limit, events
-with new IDs are rejected.
+"""The maximum number of explicit event IDs in the ten-minute deduplication window.
+
+At the limit, events with new IDs are rejected.
 """
 
 EVENTS_IN_MEMORY = 64 * MIB
@@ -266,73 +281,79 @@ EVENTS_IN_MEMORY = 64 * MIB
 
 EVENT_RETENTION_SECONDS = 24 * 3600
 EVENT_RETENTION_BYTES = 1024 * MIB
-"""The default retention by age and by total size. `microos event retention` changes it."""
+"""The default retention limits, which can be changed with `microos event retention`."""
 
 EVENT_GROUPS_MAX = 1000
 EVENT_CONSUMERS_MAX = 1000
-"""The number of consumers per group."""
+"""The maximum number of consumers per group."""
 
 EVENT_ATTEMPTS_MAX = 65_536
-"""The number of times that a group can attempt to handle an event."""
+"""The maximum number of delivery attempts that a handler can be configured with."""
 
 EVENTS_PENDING = 256
-"""The number of events per partition that a consumer is handling or will retry. At the limit, it
-stops reading from the partition.
+"""The maximum number of unacknowledged events that a consumer buffers per partition.
+
+At the limit, the consumer stops reading from that partition.
 """
 
 EVENTS_PENDING_PER_KEY = 64
-"""The limit for a single key. The consumer defers that key's later events and continues with other
-keys.
+"""The maximum number of unacknowledged events that a consumer buffers per key.
+
+At the limit, the consumer defers that key's later events and continues with other keys.
 """
 
 EVENTS_PENDING_BYTES = 64 * MIB
-"""The size of a consumer's pending events across all of its partitions."""
+"""The maximum total size of a consumer's unacknowledged events across all of its partitions."""
 
 EVENTS_RUNNING = 64
-"""The number of events that a subscriber handles concurrently on one node."""
+"""The maximum number of events that one consumer handles concurrently."""
 
 
 # Authentication and authorization.
 ACCOUNTS_MAX = 10_000
 
 ACCOUNT_STRING_LENGTH = 1024
-"""The length in characters of an account's strings, such as a scope, redirect URL or hash."""
+"""The maximum length in characters of an account field, such as a scope, redirect URL or hash."""
 
 ACCOUNT_ITEMS = 64
-"""The number of scopes, of redirect URLs and of metadata entries per account."""
+"""The maximum number of items in an account's scopes, redirect URLs or metadata."""
 
 RULES_MAX = 10_000
 
 DECISIONS_MAX = 10_000
-"""The size of a node's caches of authorization decisions and of verified tokens."""
+"""The capacity of each node's authorization decision cache, and of its verified token cache."""
 
 SIGNING_KEYS_MAX = 16
 
 LOGINS_MAX = 50_000
-"""The number of logins across all users. At the limit, the oldest are ended first."""
+"""The maximum number of active logins across all users. At the limit, the oldest are logged out."""
 
 CODES_MAX = 10_000
 
 REVOKED_MAX = 100_000
-"""The number of revoked access tokens that haven't expired yet. At the limit, revoking a token
-revokes all tokens of its account.
+"""The maximum number of revoked access tokens that haven't expired yet.
+
+At the limit, revoking one more token revokes all tokens that belong to the same account.
 """
 
 ACCOUNT_CHANGES = 10_000
-"""Audit records retained for changes to accounts and rules, and separately for logins."""
+"""The number of audit records retained for account and rule changes, and separately for logins."""
 
 DENIAL_KINDS_MAX = 1000
-"""The number of distinct kinds of denied request that a node counts."""
+"""The maximum number of distinct kinds of denied request that a node keeps counters for."""
 
 TOKEN_BYTES = 8 * KIB
-"""The largest access token that a call can carry."""
+"""The maximum size of an access token attached to a call."""
 
 # The ring.
 RING_SLOTS = 1024
-"""Fixed for the life of a cluster. It is a power of two so that a slot is a hash's low bits."""
+"""The number of slots in the ring, which is fixed for the life of a cluster.
+
+It is a power of two, so that a key's slot is simply the low bits of its hash.
+"""
 
 RING_REPLICAS = 3
-"""The number of replica owners per slot. A bucket may use fewer."""
+"""The number of replicas per slot. A bucket may be configured with a lower replication factor."""
 
 RING_MEMBERS_MAX = 512
 RING_WEIGHT_MAX = 16
@@ -345,51 +366,57 @@ KV_BUCKET_LENGTH = 128
 KV_KEY_MAX = 1 * KIB
 KV_NAME_MAX = KV_KEY_MAX + 4 * KV_BUCKET_LENGTH + 1
 KV_VALUE_MAX = 1 * MIB
-"""The size of an encoded value, which must fit in the body of a single call."""
+"""The maximum size of an encoded value, which must fit in the body of a single call."""
 
 KV_PAGE_NAMES = 256
 KV_PAGE_BYTES = 64 * KIB
 """The limits for a page of names or entries sent between replicas. A larger entry is sent alone."""
 
 KV_BATCH_MAX = 128
-"""The number of requests that are sent in one call and handled without a checkpoint in between."""
+"""The maximum number of requests that are batched into one call and handled without yielding."""
 
 KV_OPERATIONS_MAX = 8192
-"""The number of in-flight operations per node. Other callers wait."""
+"""The maximum number of in-flight operations per node. Further operations wait."""
 
 KV_OPERATION_BYTES = 4 * KIB
-"""A write counts as one additional operation for each multiple of this size in its value."""
+"""Large writes are weighted by size: each block of this many bytes counts as an extra operation."""
 
 KV_RELAYED_MAX = 65_536
-"""The number of conditional writes that a node coordinates for its peers. Reaching it takes 64
-saturated links.
+"""The maximum number of conditional writes that a node coordinates on behalf of its peers.
+
+It would take 64 saturated links to reach this limit.
 """
 
 KV_OUTCOMES_MAX = 16_384
-"""The number of outcomes of relayed conditional writes that a coordinator retains to respond to
-duplicates. At full load, this covers a few seconds.
+"""The number of conditional write results that a coordinator caches to deduplicate retries.
+
+At full load, this covers the last few seconds of relayed writes.
 """
 
 KV_BACKLOG_BYTES = 128 * MIB
-"""The size of the unacknowledged requests to one replica. Writes that completed without a slow
-replica pile up until their deadlines; beyond this, it is skipped and anti-entropy repairs it later.
+"""The maximum total size of the unacknowledged requests to one replica.
+
+Writes that complete without waiting for a slow replica accumulate until their deadlines expire.
+Above this limit, new writes skip that replica, and anti-entropy repairs it later.
 """
 
 KV_BULK_KEYS = 1024
 KV_BULK_BYTES = 8 * MIB
-"""How much of a `get_many` or `put_many` is in flight at a time. The rest follows afterward."""
+"""The limits on the keys and bytes that one `get_many` or `put_many` call keeps in flight."""
 
 KV_WATCHERS_MAX = 500_000
-"""The number of watched keys per replica owner, counted once per watching node. Any more fall back
-to polling.
+"""The maximum number of key watches that a replica owner tracks, counting each watching node.
+
+Further watches fall back to polling.
 """
 
 KV_WATCH_BATCH = 512
-"""The number of keys per change notification."""
+"""The maximum number of keys per change notification."""
 
 KV_PROMISES_MAX = 65_536
-"""The number of unresolved ballot promises per node. At the limit, the oldest is folded into a
-lower bound that applies to all keys.
+"""The maximum number of unresolved ballot promises per node.
+
+At the limit, the oldest promise is merged into a minimum ballot that applies to all keys.
 """
 
 KV_DURABLE_QUOTA = 64 * MIB
@@ -397,39 +424,46 @@ KV_DURABLE_QUOTA_MAX = 128 * MIB
 """The default and maximum quota for all durable buckets, which are part of every snapshot."""
 
 KV_DURABLE_BUCKETS_MAX = 10_000
-"""The number of durable buckets. Every node holds their names."""
+"""The maximum number of durable buckets, whose names are stored on every node."""
 
 KV_DURABLE_BATCH_BYTES = 512 * KIB
-"""A `put_many` command or `get_many` response ends with the key that reaches this size."""
+"""A `put_many` command or `get_many` response is cut off once it reaches this size."""
 
 KV_DURABLE_CHANGES = 8192
-"""The number of recent changes retained for watches. A node that lags further rereads its keys."""
+"""The number of recent changes retained for watches.
+
+A node that falls further behind than this must reread its watched keys.
+"""
 
 # Read-modify-write updates.
 UPDATES_MAX = 8192
-"""The number of concurrent KV updates, and separately config updates, per node. Other callers
-wait.
+"""The maximum number of concurrent KV updates per node. Further updates wait.
+
+The same limit applies separately to config updates.
 """
 
 # Clients.
 STATE_STREAMS_MAX = 256
-"""The number of clients that one member streams its state to. Others pick a different member."""
+"""The maximum number of clients that one member streams its state to.
+
+Further clients connect to a different member.
+"""
 
 # Application logging.
 LOG_LINES_MAX = 10_000
-"""The number of lines queued for writing. Any more are dropped and counted."""
+"""The maximum number of log lines queued for writing. Further lines are dropped and counted."""
 
 LOG_LINE_MAX = 64 * KIB
-"""The fields of a longer line are truncated."""
+"""The size above which a log line's fields are truncated."""
 
 LOG_RECENT_MAX = 1000
 """The number of recent lines that a process retains for queries from other nodes."""
 
 LOG_TEXT_MAX = 2000
-"""The length in characters of a retained line's message, fields and traceback."""
+"""The maximum length in characters of a retained log line's message, fields and traceback."""
 
 LOG_RESPONSE_MAX = 512 * KIB
-"""The total length in characters of the lines in one response."""
+"""The maximum total length in characters of the log lines in one query response."""
 
 # Tracing.
 SPANS_MAX = 20_000
@@ -446,19 +480,19 @@ TRACE_HEADERS_MAX = 4 * KIB
 """Third-party trace headers aren't propagated if their combined size exceeds this."""
 
 TRACE_SPANS_MAX = 2000
-"""A trace with more spans is stored without its least important ones."""
+"""The maximum number of spans stored per trace. The least important spans are dropped first."""
 
 TRACES_WAITING = 1000
-"""The number of traces that can be waiting for a node to store them."""
+"""The maximum number of traces that a node queues for storage."""
 
 TRACE_RESULTS_MAX = 200
-"""The number of traces that a search returns."""
+"""The maximum number of traces that a search returns."""
 
 TRACE_INDEX_BACKFILL = 1000
 """The number of trace summaries that a new node fetches from each of its peers."""
 
 TRACE_INDEX_SIZE = 5000
-"""The number of stored traces that a node can search."""
+"""The maximum number of stored traces in a node's search index."""
 
 # Metrics.
 SERIES_MAX = 1000
@@ -471,41 +505,46 @@ are evicted first.
 
 # Databases.
 DB_STRING_LENGTH = 255
-"""The length in characters of a record ID, and of the indexed prefix of a string. MySQL and
-PostgreSQL limit index keys to about 3,000 bytes, which fits two such strings at 4 bytes per
-character.
+"""The maximum length in characters of a record ID, and of the indexed prefix of a string.
+
+MySQL and PostgreSQL limit index keys to about 3,000 bytes, which is enough for two such strings at
+4 bytes per character.
 """
 
 DB_NAME_LENGTH = 60
-"""The length in characters of a table or field name. PostgreSQL allows 63."""
+"""The maximum length in characters of a table or field name. PostgreSQL allows 63."""
 
 DB_FIELDS = 60
-"""The number of indexed fields per table. MySQL allows 64 indexes."""
+"""The maximum number of indexed fields per table. MySQL allows 64 indexes."""
 
 DB_DATA_MAX = MIB
-"""The size of a record, encoded as JSON."""
+"""The maximum size of a record when encoded as JSON."""
 
 DB_PAGE_MAX = 100
-"""The number of records per page of search results."""
+"""The maximum number of records per page of search results."""
 
 DB_PAGE_BYTES = 4 * MIB
 """A page is cut short when its records reach this size."""
 
 # Applications that run in a different thread from their node.
 PORTAL_BATCH = 256
-"""The number of requests from other threads that start per iteration of the node's event loop. The
-rest wait, so that a burst can't delay heartbeats.
+"""The maximum number of requests from other threads to start per event loop iteration.
+
+The remaining requests are deferred, so that a burst can't delay heartbeats.
 """
 
 # Routing.
 ROUTER_POLICIES = 1024
-"""The number of patterns that can have their own routing policy."""
+"""The maximum number of endpoint patterns with a custom routing policy."""
 
 ROUTER_ENDPOINTS = 4096
-"""The number of endpoints that a node keeps statistics for before it evicts the oldest idle one."""
+"""The maximum number of endpoints for which a node keeps call statistics.
+
+At the limit, the oldest idle endpoint is evicted.
+"""
 
 ROUTER_SERVICES = 65_536
-"""The number of service names retained to tell an unknown service from one that has disappeared."""
+"""The number of service names remembered, to distinguish unknown services from departed ones."""
 
 # The control socket.
 CONTROL_CLIENTS = 64

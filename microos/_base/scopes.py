@@ -9,7 +9,7 @@ import trio
 
 
 class CancelScopes:
-    """The cancel scopes of all blocks that are currently waiting for the same thing."""
+    """Tracks the cancel scopes of the tasks that are waiting on a shared condition."""
 
     def __init__(self) -> None:
         self._tags: dict[trio.CancelScope, object] = {}
@@ -35,7 +35,7 @@ class CancelScopes:
                 del self._tags[scope]
 
     def cancel(self, *, keep: object = None) -> None:
-        """Cancel the open blocks, except those that were opened with the tag `keep`."""
+        """Cancel all open scopes, except those that were opened with the tag `keep`."""
         for scope, tag in self._tags.items():
             if keep is None or tag != keep:
                 scope.cancel()

@@ -40,15 +40,15 @@ FencingToken = NewType("FencingToken", int)
 """Identifies one grant of a lock. Tokens increase monotonically over the life of a cluster."""
 
 DEFAULT_NODE = "127.0.0.1:7946"
-"""The node that clients and the command line use by default."""
+"""The address that clients and the command line connect to by default."""
 
 INDEX_BITS = 38
 
 LEAP = 1 << 32
-"""The most that a correct node's counter can be ahead of a peer's, even after a long absence."""
+"""The maximum plausible gap between two nodes' counters, even after a long disconnection."""
 
 LEAP_INTERVAL = 1.0
-"""The minimum number of seconds between two steps toward a counter that is further ahead."""
+"""The minimum number of seconds between catch-up steps toward a counter more than `LEAP` ahead."""
 
 T = TypeVar("T")
 
@@ -67,10 +67,10 @@ def pack_position(epoch: int, index: int) -> int:
 
 
 def is_leap(number: int, known: int, by: int = LEAP) -> bool:
-    """Return whether a received number is too far ahead to have come from a correct node.
+    """Return whether a received counter is too far ahead to have come from a correct node.
 
-    Nodes adopt the highest number that they see. If one faulty node could raise it to the largest
-    value that a message can carry, nobody could ever increase it again.
+    Nodes adopt the highest counter value that they observe. If a faulty node could raise a counter
+    to the largest value that a message can encode, no node could ever increment it again.
 
     Args:
         number: A counter or timestamp received from a peer.
@@ -137,7 +137,7 @@ class RandomSource(Protocol):
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether `host:port` is a loopback address. Names other than localhost are not."""
+    """Return whether `host:port` is `localhost` or a loopback IP address, without a DNS lookup."""
     try:
         host = parse_address(address).host
         return host == "localhost" or ipaddress.ip_address(host).is_loopback

@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class _WatchSignal:
-    """The part of a watch that the registry holds, so that an abandoned watch can be collected."""
+    """A watch's change signal, kept separate so that abandoned watches can be garbage collected."""
 
     def __init__(self) -> None:
         self.changed = trio.Event()
@@ -80,9 +80,9 @@ class WatchRegistry:
 
 
 class Watch(ClosableIterator[T]):
-    """An async iterator that yields the current value of something, and then each new value.
+    """An async iterator that yields the current value of a watched resource, and then each update.
 
-    Don't instantiate it; methods such as `Config.watch` return one. A slow reader skips
+    Don't instantiate this class; methods such as `Config.watch` return one. A slow reader skips
     intermediate values but always receives the latest.
 
     Cancelling a task that is waiting for a value leaves the watch usable. Use it as an async

@@ -18,7 +18,7 @@ class ServerAddress(NamedTuple):
     servers: tuple[tuple[str, int], ...]
     """The host and port of each server."""
     credentials: tuple[str, str] | None
-    """The user name and password, if the URL has them."""
+    """The user name and password, if the URL includes them."""
     name: str
 
 

@@ -3,7 +3,7 @@
     table handle ─▶ call ─▶ `db/_database.py` in a worker thread ─▶ backend ─▶ driver or client
 
 A backend only stores and queries rows. `Database` validates values, evaluates write conditions and
-TTLs, and assigns versions, which keeps a backend down to about a hundred lines.
+TTLs, and assigns versions, so a backend needs only about a hundred lines of code.
 
 | URL scheme | backend |
 |---|---|
@@ -29,19 +29,20 @@ FieldKind = Literal["text", "integer", "float", "boolean", "time"]
 """The type of an indexed field: `str`, 64-bit `int`, `float`, `bool` or `datetime` in UTC."""
 
 FieldKinds = Mapping[str, FieldKind]
-"""The indexed fields of a table, by name. Names consist of letters, digits and underscores, and
-don't start with an underscore.
+"""The kinds of a table's indexed fields, keyed by field name.
+
+Field names consist of letters, digits and underscores, and never start with an underscore.
 """
 
 FieldValue = str | int | float | bool | datetime
-"""The value of an indexed field. Strings have at most 255 characters, none of which is NUL."""
+"""The value of an indexed field. Strings are limited to 255 characters and can't contain NUL."""
 
 NEVER = (1 << 63) - 1
 """The expiry time of a row that has no TTL."""
 
 
 def index_value(value: FieldValue | None) -> Any:
-    """Convert a value for a database that lacks microsecond timestamps or distinguishes -0.0."""
+    """Convert a value to a portable form: datetimes become microseconds, and -0.0 becomes 0.0."""
     if isinstance(value, datetime):
         return (value - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return value + 0.0 if isinstance(value, float) else value
@@ -61,11 +62,11 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     id: str
     """The primary key: 1 to 255 characters, none of which is NUL."""
     version: int
-    """The time of the last write, which increases with every write."""
+    """The time of the last write. It is strictly increasing, so it serves as the row's version."""
     created: int
     """When the record was first written."""
     expires: int
-    """When the row expires. From then on, searches must omit it, and it is replaced or purged."""
+    """When the row expires. Searches must omit an expired row until it is replaced or purged."""
     data: str
     """The record's value as JSON."""
 
@@ -105,8 +106,9 @@ class FieldCondition(msgspec.Struct, frozen=True):
     operator: str
     """One of `eq`, `in`, `lt`, `lte`, `gt` and `gte`."""
     value: Any
-    """A value of the field's kind, or a list of them for `in`. With `eq`, None matches the rows in
-    which the field is null.
+    """The value to compare against, or a list of values for the `in` operator.
+
+    With the `eq` operator, None matches the rows in which the field is null.
     """
 
 
@@ -126,15 +128,17 @@ class RowQuery(msgspec.Struct, frozen=True):
     conditions: tuple[FieldCondition, ...] = ()
     """The conditions, all of which must hold."""
     order: str = ""
-    """The field to sort by, with ties broken by ID. Rows in which it is null are omitted. If this
-    is empty, sort by ID, or in any other stable order if the database can't.
+    """The field to sort by, with ties broken by ID. Rows in which the field is null are omitted.
+
+    An empty string means sorting by ID or, if the database doesn't support that, in any stable
+    order.
     """
     reverse: bool = False
     """Whether to sort in descending order."""
     after: tuple[FieldValue | None, str] | None = None
     """A keyset cursor: resume after the row with this `order` value and this ID."""
     limit: int = 0
-    """The maximum number of rows to return. `count` ignores this and the three fields above."""
+    """The maximum number of rows to return. `count` ignores the limit, sort order and cursor."""
 
 
 class DatabaseBackend(Protocol):
@@ -166,27 +170,27 @@ class DatabaseBackend(Protocol):
     """
 
     blocks: bool
-    """Whether the methods do I/O. If not, the node calls them directly instead of in a thread."""
+    """Whether the methods perform blocking I/O, and therefore must run in a worker thread."""
     has_transactions: bool
     """Whether `write` can apply several writes atomically."""
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
-        """Classify an exception by what it means for a write.
+        """Map a driver exception to the microos error that describes the outcome of a write.
 
         Args:
             error: An exception that one of the other methods raised.
 
         Returns:
             `UnavailableError` if nothing was written and a retry may succeed, `UncertainError` if
-            the connection was lost and the write may have happened, `RejectedError` if the database
-            rejected the request, or None if the exception didn't come from the driver.
+            the connection was lost and the write may have been applied, `RejectedError` if the
+            database rejected the request, or None if the exception didn't come from the driver.
         """
 
     def identify(self, proposed: str) -> str:
-        """Return the database's unique ID, atomically storing one if it has none yet.
+        """Return the database's unique ID, atomically assigning one on first use.
 
         Args:
-            proposed: The ID to store in that case.
+            proposed: The ID to store if the database doesn't have one yet.
         """
 
     def time(self) -> float | None:
@@ -224,12 +228,12 @@ class DatabaseBackend(Protocol):
         """
 
     def delete(self, table: str, id: str, version: int) -> bool:
-        """Delete a row if it has the expected version, and return whether it did.
+        """Delete a row if its version matches, and return whether it was deleted.
 
         Args:
             table: The name of the table.
             id: The primary key of the row.
-            version: The version that the row must have.
+            version: The expected version of the row.
         """
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
@@ -298,7 +302,8 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
         ValueError: If the URL is invalid, or no backend supports its scheme.
         ImportError: If the backend's driver isn't installed.
     """
-    from importlib import import_module  # Only nodes that serve a database need these.
+    # Import lazily, because only nodes that serve a database need these modules.
+    from importlib import import_module
     from importlib.metadata import entry_points
 
     scheme, colon, _ = url.partition("://")

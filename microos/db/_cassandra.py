@@ -54,10 +54,10 @@ SCAN_ROWS_MAX = 10_000
 """The maximum number of rows that one search may scan."""
 
 FETCH_SIZE = 100
-"""The number of rows per page from the server. Each row can be as large as a megabyte."""
+"""The number of rows to fetch per page. It is kept low because a row can be as large as 1 MiB."""
 
 PURGE_BATCH_SIZE = 1000
-"""The number of rows that one `purge` deletes."""
+"""The maximum number of rows that one call to `purge` deletes."""
 
 INDEX_TIMEOUT = 5.0
 """Seconds to wait for an index to become available after its creation or a server restart."""
@@ -72,7 +72,9 @@ TYPES: Mapping[str, FieldKind] = {
     "boolean": "boolean",
     "varint": "time",
 }
-"""Field kinds by column type. Times are microseconds of Unix time, because `timestamp` only has
+"""Maps column types to field kinds.
+
+Datetimes are stored as microseconds of Unix time, because Cassandra's `timestamp` type only offers
 millisecond precision.
 """
 
@@ -115,7 +117,7 @@ class CassandraBackend:
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         if isinstance(error, NoHostAvailable):
-            # Writes are never retried, so this means that none was sent.
+            # Writes are never retried, so this error means that the write was never sent.
             errors = error.errors.values() if isinstance(error.errors, dict) else ()
             denied = any(isinstance(each, driver.AuthenticationFailed) for each in errors)
             return RejectedError if denied else UnavailableError
@@ -242,7 +244,7 @@ class CassandraBackend:
         if query.after is not None:
             value, id = query.after
             after = (index_value(value) if query.order else "", id)
-            if query.order:  # This skips most of the rows on earlier pages.
+            if query.order:  # Filtering on the sort field skips most rows from earlier pages.
                 comparison = "lte" if query.reverse else "gte"
                 conditions += (FieldCondition(query.order, comparison, value),)
         select, is_next = heapq.nsmallest, operator.gt
@@ -283,7 +285,7 @@ class CassandraBackend:
         columns = f'token("_id"), {_quoted((*COLUMNS, *fields))}'
         fetch_size = FETCH_SIZE if others or not query.limit else query.limit
         results = []
-        with self._connected():  # Hold the session, since the results page lazily.
+        with self._connected():  # Keep the session open, because result pages are fetched lazily.
             for where, values in selections:
                 if after is not None:
                     where, values = f'token("_id") > token(?) AND {where}', [after, *values]
@@ -291,7 +293,8 @@ class CassandraBackend:
                 result = self._execute(
                     f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size
                 )
-                results.append(chain(result))  # A result set would restart on each `iter`.
+                # Wrap the result set in an iterator, because it restarts on every call to `iter`.
+                results.append(chain(result))
             merged = heapq.merge(*results, key=operator.itemgetter(0))
             for number, (_, *found) in enumerate(merged):
                 if number == SCAN_ROWS_MAX:
@@ -349,7 +352,8 @@ class CassandraBackend:
             except NoHostAvailable:
                 if not may_reconnect:
                     raise
-                may_reconnect = False  # Writes weren't sent, and reads are safe to retry.
+                # Retrying is safe, because a write was never sent and reads are idempotent.
+                may_reconnect = False
             except driver.ReadFailure as error:
                 if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:
                     raise
@@ -366,7 +370,7 @@ class CassandraBackend:
         try:
             yield client
         except NoHostAvailable:
-            # Discard the session, since the driver would back off before it reconnects.
+            # Discard the session to reconnect immediately, bypassing the driver's backoff.
             with self._connecting:
                 if self._client is client:
                     self._client = None

@@ -41,10 +41,10 @@ from microos.errors import (
 from microos.event._record import EventRecord
 
 ATTEMPTS = 100
-"""How many times a write is attempted while it keeps losing races for the same record."""
+"""The maximum number of attempts for a write that keeps conflicting with concurrent writes."""
 
 PURGE_BUDGET = 1_000_000
-"""Microseconds after which `purge` leaves any remaining expired records to its next call."""
+"""The time budget of one `purge` call, in microseconds. Leftover records wait for the next call."""
 
 
 class Database:
@@ -141,10 +141,10 @@ class Database:
             self._table(outbox.SCHEMA)
             if not self.backend.has_transactions:
                 raise RejectedError(
-                    f"database {self.name!r} has no transactions, so it cannot store events "
-                    "together with a record; write the record, and then publish them"
+                    f"database {self.name!r} does not support transactions, so it cannot store "
+                    "events together with a record; write the record, and then publish the events"
                 )
-        # A record that is being created rarely exists, so skip the initial read.
+        # In `create` mode the record is unlikely to exist, so skip the initial read.
         found = None if mode == "create" else self.backend.read(schema.name, id)
         for _ in range(ATTEMPTS):
             now = self.now()
@@ -169,7 +169,7 @@ class Database:
         """Delete a record if it exists.
 
         Raises:
-            ConflictError: If it doesn't have the required version.
+            ConflictError: If the record's version doesn't match `version`.
         """
         self._table(schema)
         for _ in range(ATTEMPTS):
@@ -182,7 +182,7 @@ class Database:
         raise self._overloaded(schema, id)
 
     def purge(self) -> None:
-        """Delete expired records from the tables in use, for about a second at most."""
+        """Delete expired records from the tables in use, stopping after about a second."""
         end = self.now() + PURGE_BUDGET
         self._invalidate_schemas()
         for name in list(self._tables):
@@ -275,7 +275,7 @@ class Database:
         if len(known) + len(new) > limits.DB_FIELDS:
             raise LimitError(
                 f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
-                "some into a nested object"
+                "some fields into a nested object"
             )
         if new or found is None:
             self.backend.prepare(schema.name, new)

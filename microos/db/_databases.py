@@ -45,7 +45,7 @@ _tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, 
 
 
 class _DatabaseEndpoint(msgspec.Struct, frozen=True):
-    """The description of a database endpoint that the router needs."""
+    """Describes a database endpoint to the router."""
 
     name: str
     idempotent: bool
@@ -102,7 +102,7 @@ class Databases(Handle):
         name: str,
         offer: Callable[[Service], None],
     ) -> None:
-        """`name` is the name of this node, and `offer` starts serving a service's endpoints."""
+        """`name` is this node's name, and `offer` is a callback that starts serving a service."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._discovery = discovery
@@ -143,8 +143,8 @@ class Databases(Handle):
         timeout: float | None,
     ) -> T:
         endpoint = _DatabaseEndpoint(f"db.{database}.{function}", function in IDEMPOTENT, decode)
-        # An application accesses data as its own service, even while it handles a user's call.
-        # Admin operations keep their caller's identity.
+        # Application code accesses the database under its own service identity, even while handling
+        # a user's request. Admin operations retain their caller's identity.
         acting = acting_as(None) if actor.get() is None else nullcontext()
         known_by = self._clock.now() + DISCOVERY_TIMEOUT
         try:
@@ -170,9 +170,9 @@ class Databases(Handle):
     async def serve(self, name: str, url: str, *, threads: int = THREADS) -> None:
         """Make a database available to the whole cluster through this node, until it stops.
 
-        This returns even if the database is unreachable, or if PostgreSQL or MySQL rejects the
-        password or the database name. The node then retries every five seconds, and in the meantime
-        callers get an `UnavailableError` that gives the reason.
+        This method succeeds even if the database is unreachable, or if PostgreSQL or MySQL rejects
+        the password or the database name. The node then retries every five seconds. Until it
+        connects, calls raise an `UnavailableError` that describes the problem.
 
         Args:
             name: The name by which `table` refers to the database: up to 60 letters, digits,
@@ -192,7 +192,8 @@ class Databases(Handle):
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
-        from microos.db._service import ServedDatabase, build_database_service  # Few nodes need it.
+        # Import lazily, because few nodes serve a database.
+        from microos.db._service import ServedDatabase, build_database_service
 
         require_str("name", name)
         require_str("url", url)
@@ -220,8 +221,8 @@ class Databases(Handle):
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:
-            # A node that has lost its own database keeps running, so that the operator can run
-            # `microos db deregister`.
+            # If the database that this node used to serve has been replaced, keep running so that
+            # the operator can run `microos db deregister`.
             if not (isinstance(error, ConflictError) and error.reason == "version"):
                 del self._served[name]
                 await served.close()
@@ -240,7 +241,7 @@ class Databases(Handle):
 
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:
-        """Return one entry for each database and node that serves it. This does no I/O."""
+        """Return the served databases, with one entry per serving node. This does no I/O."""
         return tuple(
             ServedBy(service.removeprefix("db."), i.labels.get("kind", ""), i.name, i.health)
             for service in self._discovery.services()
@@ -266,17 +267,18 @@ class Databases(Handle):
         return await self._call(database, "tables", _tables, (), timeout)
 
     async def deregister(self, name: str, *, timeout: float = 5.0) -> None:
-        """Release the name of a database that has been lost, so that another one can take it.
+        """Release the name of a lost database, so that a replacement can be served under it.
 
-        The cluster remembers which database each name belongs to, and rejects a node that tries to
-        serve a different one. This removes that association, and doesn't touch any data.
+        The cluster records which database each name refers to, and rejects any node that tries to
+        serve a different database under that name. This method removes the association without
+        deleting any data.
 
         Args:
             name: The name that was passed to `serve`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            RejectedError: If a healthy node still serves the database, or if no node ever has.
+            RejectedError: If a healthy node still serves the database, or if the name is unknown.
         """
         from microos.db._service import Assignments, assignments
 

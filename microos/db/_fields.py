@@ -79,7 +79,8 @@ class IndexedFields:
         values: dict[str, FieldValue] = {}
         for field, value in zip(self.kinds, found, strict=True):
             if self.kinds[field] == "text" and not isinstance(value, str | None):
-                if not isinstance(value, UUID | date):  # These are tagged within a union.
+                # Within a union, UUIDs and dates are tagged and so don't decode as strings.
+                if not isinstance(value, UUID | date):
                     raise RejectedError(
                         f"{self._where}: the record doesn't match the table's schema: "
                         f"Expected `str`, got `{type(value).__name__}` - at `$.{field}`"
@@ -93,10 +94,11 @@ class IndexedFields:
         return values
 
     def conditions(self, where: Mapping[str, Any]) -> tuple[FieldCondition, ...] | None:
-        """Parse search conditions for the backend, or return None if nothing can match them.
+        """Parse search conditions for the backend, or return None if they can never match.
 
         Args:
-            where: The values by field name, each with an optional operator suffix: `total__gte`.
+            where: Maps field names to values. A name may end in an operator suffix, as in
+                `total__gte`.
 
         Raises:
             RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
@@ -161,10 +163,10 @@ class IndexedFields:
                 return value.astimezone(UTC)
             except OverflowError as error:
                 raise RejectedError(
-                    f"{self._where}: the field {field!r} has a time outside "
+                    f"{self._where}: the field {field!r} contains a time outside "
                     "the years 1 to 9999 in UTC; use None for unknown times"
                 ) from error
-        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch can't store it.
+        if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch can't store infinity.
             return copysign(sys.float_info.max, value)
         if isinstance(value, str) and "\0" in value:
             raise RejectedError(

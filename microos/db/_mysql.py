@@ -29,7 +29,7 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra("the MySQL and MariaDB backend", "mysql")) from error
 
-# Only MariaDB executes `/*M! … */` comments, and only MySQL those with a version number.
+# MySQL ignores `/*M! … */` comments, and MariaDB ignores the `/*!800xx … */` comments used here.
 SESSION = (
     # The default isolation level takes gap locks, which make concurrent writes fail.
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
@@ -38,7 +38,8 @@ SESSION = (
     f", innodb_lock_wait_timeout = {STATEMENT_TIMEOUT}"
     f"/*M! , max_statement_time = {STATEMENT_TIMEOUT}"
     f", idle_transaction_timeout = {IDLE_TIMEOUT} */"
-    # MySQL can only limit the idle time of whole connections. The pool replaces closed ones.
+    # MySQL has no idle transaction timeout, so limit the connection's idle time instead. The pool
+    # replaces connections that the server has closed.
     f"/*!80000 , max_execution_time = {STATEMENT_TIMEOUT * 1000}"
     f", wait_timeout = {SILENCE_TIMEOUT} */",
 )
@@ -65,7 +66,7 @@ class MySQLBackend(SQLBackend):
         parts = urlsplit(url)
         try:
             name, port = unquote(parts.path.strip("/")), parts.port or 3306
-        except ValueError:  # Its message may contain part of the password.
+        except ValueError:  # Discard the error, whose message may contain part of the password.
             name, port = None, 0
         check_url("mysql", name)
         options = {name: _option(value) for name, value in parse_qsl(parts.query)}
@@ -87,7 +88,7 @@ class MySQLBackend(SQLBackend):
             signature(pymysql.Connection).bind(**self._options)
         except TypeError as error:
             raise ValueError(
-                f"the URL has an option that PyMySQL doesn't support: {error}"
+                f"the URL contains an option that PyMySQL doesn't support: {error}"
             ) from None
 
     def _connect(self) -> Any:

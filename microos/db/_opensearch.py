@@ -29,10 +29,11 @@ except ImportError as error:
     raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
 
 PURGE_BATCH_SIZE = 1000
-"""The number of rows that one `purge` deletes."""
+"""The maximum number of rows that one call to `purge` deletes."""
 
 ROW = {
-    # `_id` isn't sortable and is limited to 512 bytes, so it holds a hash and `_key` the real ID.
+    # `_id` isn't sortable and is limited to 512 bytes, so it stores a hash of the record ID, and
+    # `_key` stores the ID itself.
     "_key": {"type": "keyword"},
     "_written": {"type": "long"},
     "_created": {"type": "long"},
@@ -46,7 +47,7 @@ TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
     "integer": {"type": "long"},
     "float": {"type": "double"},
     "boolean": {"type": "boolean"},
-    # `date` only has millisecond precision, and `date_nanos` ends in 2262.
+    # `date` only offers millisecond precision, and `date_nanos` can't represent years after 2262.
     "time": {"type": "long", "meta": {"unit": "micros"}},
 }
 
@@ -59,7 +60,7 @@ class _QuietConnection(Urllib3HttpConnection):
 
 
 class OpenSearchBackend:
-    """A database that consists of the indexes with a common name prefix."""
+    """A database stored as a set of OpenSearch indexes that share a name prefix."""
 
     blocks = True
     has_transactions = False
@@ -80,7 +81,7 @@ class OpenSearchBackend:
             "use_ssl": address.is_encrypted,
             "connection_class": _QuietConnection,
             "maxsize": threads,
-            "max_retries": 0,  # A retried write would conflict with its own result.
+            "max_retries": 0,  # A retried write could conflict with its own first attempt.
         }
         self._client = Client(**self._options)
 
@@ -111,7 +112,7 @@ class OpenSearchBackend:
 
     def _create(self, index: str, mappings: Mapping[str, Any]) -> None:
         """Create an index if it doesn't exist."""
-        # Going through an alias stops a write from recreating an index that was deleted.
+        # Writing through an alias prevents a write from implicitly recreating a deleted index.
         body = {
             "aliases": {index: {}},
             "settings": {"auto_expand_replicas": "0-1"},
@@ -146,7 +147,7 @@ class OpenSearchBackend:
         self._client.indices.put_mapping(index=index, body={"properties": properties})
 
     def _index(self, table: str) -> str:
-        """Return the name of a table's index, escaping uppercase letters, which it can't have."""
+        """Return a table's index name, escaping uppercase letters, which OpenSearch forbids."""
         return self._prefix + re.sub("[A-Z]", lambda letter: f"{letter[0].lower()}-", table)
 
     def read(self, table: str, id: str) -> StoredRow | None:

@@ -4,14 +4,15 @@
                                                     │
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
-If the node fails between publishing and deleting, its successor republishes the same events with
-the same IDs, and the event log deduplicates them. The events of a record are published in version
-order.
+If the relaying node fails after publishing events but before deleting their rows, its successor
+republishes them with the same IDs, and the event log deduplicates them. Each record's events are
+published in version order.
 
-The first write with events creates the table. Listing tables is too expensive for frequent polling,
-so the node that served that write announces it to the others.
+The outbox table is created by the first write that includes events. Listing tables is too expensive
+for frequent polling, so the node that served that write announces the table to the other nodes.
 
-Events for a topic that is at its quota stay in the table, and those for other topics overtake them.
+Events for a topic that has reached its quota remain in the outbox, without blocking the events for
+other topics.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterato
     """Yield the outbox writes to commit together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
-        # IDs sort by time. They double as event IDs, so they must never be reused.
+        # Row IDs sort chronologically and double as event IDs, so they must never be reused.
         id = f"{row.version:016x}-{writer:016x}-{number}"
         data = msgspec.json.encode(encode(event)).decode()
         yield RowWrite(SCHEMA.name, StoredRow(id, row.version, row.version, NEVER, data), {}, 0)
@@ -78,11 +79,12 @@ async def publish_events(
     async def publish(records: Sequence[EventRecord]) -> None:
         if records:
             await events._append(records[0].topic, records, TIMEOUT)
-            # Delete in bulk, or each row would queue behind the application's requests.
+            # Delete in bulk, so that the relay queues behind application requests only once.
             ids = [record.id for record in records]
             await use(lambda database: database.backend.remove(SCHEMA.name, ids))
 
-    # The node that created the table may have stopped before its announcement arrived.
+    # Also poll for the table, in case the node that created it stopped before its announcement
+    # arrived.
     list_tables_at = clock.now()
     while not is_announced():
         if clock.now() >= list_tables_at:
@@ -109,7 +111,8 @@ async def publish_events(
                         full[record.topic] = error
         if found.next and records:
             continue
-        # Only move past old pages, since an uncommitted write may still land in a recent one.
+        # Advance the cursor only past old pages, because a write that hasn't committed yet may
+        # still appear in a recent page.
         if found.next and found.rows[-1].version < now - COMMIT_DELAY_MAX * 1e6:
             after = found.next
             continue

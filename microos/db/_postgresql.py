@@ -2,7 +2,7 @@
 
     postgresql://shop:PASSWORD@10.0.0.5/shop?sslmode=verify-full&sslrootcert=ca.pem
 
-The URL is a libpq connection URI, and accepts all of its parameters.
+The URL is a libpq connection URI, so all libpq connection parameters are supported.
 """
 
 from __future__ import annotations
@@ -49,13 +49,14 @@ class PostgreSQLBackend(SQLBackend):
     def __init__(self, url: str, threads: int) -> None:
         super().__init__(psycopg, threads)
         options: dict[str, Any] = {"dbname": None}
-        with suppress(psycopg.Error):  # Its message may contain part of the password.
+        with suppress(psycopg.Error):  # The error message may contain part of the password.
             options = {"dbname": "", **conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")}
         check_url("postgresql", options["dbname"])
         self._options: dict[str, Any] = {
             "connect_timeout": CONNECT_TIMEOUT,
             "tcp_user_timeout": SILENCE_TIMEOUT * 1000,
-            # Only keepalives detect a dead server during a query, and Linux defaults to two hours.
+            # Only TCP keepalives can detect a dead server during a query, and by default Linux
+            # waits two hours before sending one.
             "keepalives_idle": 10,
             "keepalives_interval": 10,
             **options,
@@ -70,9 +71,10 @@ class PostgreSQLBackend(SQLBackend):
         ).fetchone()
         assert found is not None
         if found[-1] == connection.info.backend_pid:
-            # A matching pid rules out a pooler such as PgBouncer, which would spread our statements
-            # over server connections that don't share prepared statements.
-            connection.prepare_threshold = sys.maxsize  # Only prepare when `_execute` asks.
+            # A matching process ID rules out a connection pooler such as PgBouncer, which would
+            # distribute our statements across server connections that don't share prepared
+            # statements.
+            connection.prepare_threshold = sys.maxsize  # Prepare statements only on request.
         return connection
 
     def _execute(
@@ -88,7 +90,7 @@ class PostgreSQLBackend(SQLBackend):
             f'CREATE TABLE "{table}" (_id text COLLATE "C" PRIMARY KEY, _version bigint NOT NULL, '
             "_created bigint NOT NULL, _expires bigint NOT NULL, _data text NOT NULL)"
         )
-        # A partial index, which leaves out the rows without a TTL.
+        # Use a partial index, which excludes rows without a TTL.
         yield f'CREATE INDEX ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
     def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:

@@ -2,15 +2,16 @@
 
     call ─▶ handler ─▶ worker thread ─▶ `Database` ─▶ backend
 
-The node checks the database every five seconds. While the check fails, the service is critical and
-callers fail over to another node. The check also reconnects when a secret in the URL has changed.
-It has its own thread and connection, so that it never queues behind slow requests.
+A health check runs every five seconds. While it is failing, the service is marked critical and
+callers fail over to another node. The health check also reconnects when a secret in the URL has
+changed. It uses a dedicated thread and connection, so that it never queues behind slow requests.
 
-All nodes use the database's clock, so a node whose own clock runs fast doesn't expire records
-early.
+All nodes use the database server's clock, so a node whose own clock runs fast doesn't expire
+records early.
 
-Every node that serves a given name must connect to the same database. The database's ID is recorded
-in the cluster config, and a node that finds a different ID is rejected.
+Every node that serves a given database name must connect to the same database. The database's ID is
+recorded in the cluster configuration, and a node that connects to a database with a different ID is
+rejected.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ R = TypeVar("R")
 
 CHECK_INTERVAL = 5.0
 CHECK_TIMEOUT = 5.0
-"""Seconds that one health check may take."""
+"""The timeout for one health check, in seconds."""
 
 CLAIM_TIMEOUT = 5.0
 """Seconds to wait for a read or write of the cluster config."""
@@ -64,11 +65,11 @@ PLACEHOLDER = r"\{([^{}]+)\}"
 
 
 class DatabaseAssignment(msgspec.Struct, frozen=True):
-    """The database that a name belongs to in this cluster."""
+    """The record of which database a name refers to in this cluster."""
 
     id: str
     node: str
-    """The name of the first node that served it."""
+    """The name of the first node that served the database."""
 
 
 Assignments = dict[str, DatabaseAssignment]
@@ -116,16 +117,18 @@ class ServedDatabase:
         self._config_values: list[str] = []
         """The config values that were substituted into the URL, to be redacted from errors."""
         self._database: Database | None = None
-        """None until all the placeholders in the URL can be resolved."""
+        """The open database, or None until all placeholders in the URL can be resolved."""
         self._timer_origin: float | None = None
-        """The offset that converts this node's timer to Unix time on the database's clock, or None
-        if the database uses the local clock.
+        """The offset from this node's timer to Unix time on the database server's clock.
+
+        This is None if the database uses the local clock.
         """
         self._id = ""
         """The ID of the database, or an empty string until it has responded."""
         self._unusable: MicroosError | None = UnavailableError("it has not responded yet")
-        """Why the database must not be used: it is unverified, or the wrong one. A later outage
-        doesn't set this.
+        """The error that blocks access, if the database is unverified or has the wrong ID.
+
+        An outage that occurs after the database has been verified doesn't set this.
         """
         self._has_used_outbox = False
 
@@ -172,7 +175,7 @@ class ServedDatabase:
             raise kind(text) from error
 
     def _redact(self, text: str) -> str:
-        """Return the first line of a driver's message, redacted because it may quote the URL."""
+        """Return the first line of a driver's error message, with any URL secrets redacted."""
         text = text.strip().partition("\n")[0].rstrip(".")
         password = urlsplit(self._url).password or ""
         for secret in (*self._config_values, unquote(password), password):
@@ -231,7 +234,7 @@ class ServedDatabase:
         self._discovery.announce(self.service, labels=labels)
 
     def announce_outbox(self) -> None:
-        """Announce that the outbox table exists, so that the node relaying it starts to poll."""
+        """Announce that the outbox table exists, so that the relaying node starts polling it."""
         if not self._has_used_outbox:
             self._has_used_outbox = True
             self.announce()
@@ -241,10 +244,10 @@ class ServedDatabase:
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
     async def run_outbox(self, events: Events) -> None:
-        """Relay the outbox, and resign during an outage only if another node can take over.
+        """Relay the outbox. During a database outage, resign only if another node can take over.
 
-        A leader task that fails backs off for up to a minute, which would delay the first events
-        after the outage. The health check reports the outage itself.
+        A failed leader task backs off for up to a minute, which would delay event publishing after
+        the database recovers. The outage is already reported by the health check.
         """
         clock = self._kernel.runtime.clock
         while True:
@@ -262,7 +265,7 @@ class ServedDatabase:
         """Return the database, reopening it if a secret in its URL has changed."""
         paths = re.findall(PLACEHOLDER, self._template)
         if any(self._config.get(path) is None for path in paths):
-            # This node may not have caught up with the config.
+            # This node's copy of the configuration may be stale.
             await self._kernel.log.barrier(timeout=CLAIM_TIMEOUT)
         values = [self._config.get(path) for path in paths]
         if None in values:
@@ -286,11 +289,12 @@ class ServedDatabase:
         return self._database
 
     async def _claim(self, id: str, *, is_persistent: bool) -> None:
-        """Assign the name to the database with this ID, unless it belongs to another one.
+        """Assign the name to the database with this ID, unless it is already assigned to another.
 
         Args:
-            is_persistent: Whether the database outlives this process. If so, a different ID after a
-                restart means that its file is missing or that the server was replaced.
+            is_persistent: Whether the database outlives this process. If it does, an ID that
+                changes across a restart means that the database file was lost or the server was
+                replaced.
         """
         known = self._assignments.current.get(self.name)
         if known is not None and known.id == id:
@@ -299,7 +303,7 @@ class ServedDatabase:
         def change(known: Assignments) -> Assignments:
             found = known.get(self.name)
             if found is not None and found.id == id:
-                return known  # Another node got there first.
+                return known  # Another node has already made the same assignment.
             if found is not None:
                 others = [
                     instance.name
@@ -343,13 +347,14 @@ class DatabaseService(Service):
 
 
 def build_database_service(served: ServedDatabase, events: Events) -> Service:
-    """Build the service that table handles call.
+    """Build the RPC service that table handles send their requests to.
 
     Args:
-        events: Where the service's leader task publishes the outbox (`db/_outbox.py`).
+        events: The event log to which the service's leader task relays the outbox
+            (`db/_outbox.py`).
     """
-    # The endpoints are internal because their schemas would bloat the node's member record, and
-    # public because they are authorized per table rather than per endpoint.
+    # The endpoints are marked `internal` because their schemas would bloat the node's member
+    # record, and `public` because access is authorized per table rather than per endpoint.
     service = DatabaseService(served.service)
 
     def require(resource: str) -> None:

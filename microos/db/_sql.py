@@ -41,10 +41,10 @@ SILENCE_TIMEOUT = 40
 """Seconds without a response after which a connection is closed."""
 
 CONNECTION_MAX_AGE = 200.0
-"""Seconds after which a connection is recycled, because firewalls silently drop idle ones."""
+"""Seconds after which a connection is recycled, since firewalls silently drop idle connections."""
 
 PURGE_BATCH_SIZE = 900
-"""The number of rows that one `purge` deletes. Old SQLite versions allow only 999 parameters."""
+"""The maximum number of rows per `purge` call. Old SQLite versions allow only 999 parameters."""
 
 ID_TABLE = "_database"
 """The table that stores the ID of the database."""
@@ -73,7 +73,7 @@ class SQLBackend:
     has_transactions = True
 
     _types: Mapping[FieldKind, tuple[str, str]]
-    """For each field kind, the column type as the catalog lists it, and any modifiers."""
+    """Maps each field kind to its column type, as named in the catalog, and its type modifiers."""
     _list_columns: str
     """A query that returns the table, name and type of every column, in column order."""
     _read_time: str
@@ -101,8 +101,8 @@ class SQLBackend:
     def _is_open(self, connection: Any) -> bool:
         """Return whether an idle connection is still usable.
 
-        If the server has closed it, the socket is readable. Checking that avoids a ping, which
-        would cost as much as reading a record.
+        A socket becomes readable when the server closes it. Polling for that is cheaper than a
+        ping, which would cost as much as reading a record.
         """
         socket = self._socket(connection)
         if socket is None:
@@ -112,7 +112,7 @@ class SQLBackend:
         return not poll.poll(0)
 
     def _new_pool(self) -> LifoQueue[tuple[Any, float]]:
-        """Return an empty connection pool, whose slots pair a connection with its expiry."""
+        """Return an empty pool, in which each slot holds a connection and its expiry time."""
         pool = LifoQueue[tuple[Any, float]]()
         for _ in range(self._connections):
             pool.put((None, math.inf))
@@ -168,7 +168,7 @@ class SQLBackend:
             return UncertainError
         driver = self._driver
         temporary = (driver.OperationalError, driver.InterfaceError, driver.InternalError)
-        if isinstance(error, (*temporary, OSError)):  # OSError: a certificate may be missing.
+        if isinstance(error, (*temporary, OSError)):  # A missing TLS certificate raises OSError.
             return UnavailableError
         return RejectedError if isinstance(error, driver.Error) else None
 
@@ -272,7 +272,7 @@ class SQLBackend:
 
     def _write(self, cursor: Any, write: RowWrite) -> None:
         row = write.row
-        # Delete and reinsert, which clears any columns that other nodes have since added.
+        # Delete and reinsert the row, which also clears any columns added by other nodes.
         if write.version and not self._delete(cursor, write.table, row.id, write.version):
             raise _VersionMismatchError
         names = "".join(f', "{name}"' for name in write.fields)
@@ -309,7 +309,8 @@ class SQLBackend:
         if query.after is not None:
             value, id = query.after
             if query.order:
-                # MySQL uses the index for the first condition, and PostgreSQL for the second.
+                # The conditions are redundant, but MySQL can only use the index for the first one
+                # and PostgreSQL for the second.
                 where += f" AND {field} {sign}= ? AND ({field}, _id) {sign} (?, ?)"
                 values += [value, value, id]
             else:
@@ -371,7 +372,7 @@ def check_url(kind: str, name: str | None) -> None:
     Raises:
         ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
-    # An unescaped slash in the password ends the host early, leaving an "@" in the name.
+    # An unescaped slash in the password cuts the host short, leaving "@" in the database name.
     if not name or "@" in name:
         problem = "no database" if name == "" else "an invalid format or an unknown option"
         raise ValueError(

@@ -41,7 +41,8 @@ class SQLiteBackend(SQLBackend):
         "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
         "WHERE t.type = 'table' ORDER BY t.name, c.cid"
     )
-    # A deferred transaction would fail to upgrade to a write if another one wrote after its read.
+    # Take the write lock up front, because a deferred transaction can't upgrade to a write if
+    # another connection has written since its first read.
     _begin = "BEGIN IMMEDIATE"
     _max_age = math.inf
 
@@ -54,12 +55,12 @@ class SQLiteBackend(SQLBackend):
             )
         self._path = path.removeprefix("/") or ":memory:"
         self.blocks = self._path != ":memory:"
-        # An in-memory database is private to its connection, so there can only be one.
+        # An in-memory database is private to its connection, so use a single connection.
         super().__init__(sqlite3, threads if self.blocks else 1)
         self._missing_table_error = sqlite3.OperationalError
         self._writing = threading.Lock()
         self._file: tuple[int, int] | None = None
-        """Device and inode of the file that the connections use."""
+        """The device and inode numbers of the open database file."""
 
     def _connect(self) -> sqlite3.Connection:
         try:
@@ -86,13 +87,13 @@ class SQLiteBackend(SQLBackend):
     def _file_identity(self) -> tuple[int, int] | None:
         try:
             found = os.stat(self._path)
-        except OSError:  # It does not exist, or the database is in memory.
+        except OSError:  # The file doesn't exist, or the database is in memory.
             return None
         return found.st_dev, found.st_ino
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Cursor]:
-        # SQLite's busy handler polls without any fairness, which would starve some writers.
+        # Serialize writers here, because SQLite's busy handler is unfair and can starve them.
         with self._writing, super()._transaction() as cursor:
             yield cursor
 
@@ -111,7 +112,7 @@ class SQLiteBackend(SQLBackend):
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`. A failed transaction is always rolled back."""
-        # An invalid statement raises `OperationalError`, just as a full disk does.
+        # Check the error code, since invalid SQL and a full disk both raise `OperationalError`.
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_ERROR:
             return RejectedError
         kind = super().classify_error(error)
@@ -122,7 +123,7 @@ class SQLiteBackend(SQLBackend):
             f'CREATE TABLE "{table}" (_id TEXT PRIMARY KEY, _version INTEGER, _created INTEGER, '
             "_expires INTEGER, _data TEXT)"
         )
-        # A partial index, which leaves out the rows without a TTL.
+        # Use a partial index, which excludes rows without a TTL.
         yield f'CREATE INDEX "{table}._expires" ON "{table}" (_expires) WHERE _expires < {NEVER}'
 
     def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:

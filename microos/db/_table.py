@@ -88,8 +88,9 @@ class Page(list[Record[T]]):
     next: str = ""
     """The cursor to pass as `after` to get the next page, or an empty string on the last page."""
     unreadable: Mapping[str, RejectedError] = MappingProxyType({})
-    """The decoding errors of matching records that aren't of the table's type, by ID. These records
-    are omitted from the list.
+    """The errors for matching records that couldn't be decoded as the table's type, keyed by ID.
+
+    These records are omitted from the page.
     """
 
 
@@ -127,7 +128,7 @@ class Table(Handle, Generic[T]):
         records = members_of(self._codec.shape)
         self._keys = {field.name: key for each in records for key, field in each.fields.items()}
         self._keys |= {key: key for key in self._keys.values()}
-        """Searches accept both the attribute name of a field and its alias."""
+        """Maps field names and aliases to JSON keys, so that searches accept either."""
         self._schema = TableDefinition(name, None if type is Any else indexable_fields(self._codec))
 
     # Reading.
@@ -174,9 +175,9 @@ class Table(Handle, Generic[T]):
         `limit__in=[5]`.
 
         Args:
-            order_by: The field to sort by, with ties broken by ID. Records in which it is null are
-                omitted. By default, records are sorted by ID, or in another stable order if the
-                database can't do that.
+            order_by: The field to sort by, with ties broken by ID. Records in which the field is
+                null are omitted. By default, records are sorted by ID, or in another stable order
+                if the database can't sort by ID.
             reverse: If true, sort in descending order.
             limit: The maximum page size, from 1 to 100. Defaults to 10. A page of large records may
                 be shorter.
@@ -265,11 +266,11 @@ class Table(Handle, Generic[T]):
         Args:
             id: The primary key, 1 to 255 characters long.
             value: A value of the table's type, at most 1 MiB when encoded as JSON.
-            ttl: Seconds until the record expires. By default it never does.
+            ttl: Seconds until the record expires. By default it never expires.
             publish: Events to publish through the transactional outbox, as a mapping from topics to
                 values, such as `{"order.placed": order}`. They are committed together with the
-                record, so they are published if and only if it is written. Their key is `id`.
-                Requires a database with transactions.
+                record, so they are published if and only if it is written. The record's ID
+                becomes their key. This requires a database that supports transactions.
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
@@ -298,7 +299,8 @@ class Table(Handle, Generic[T]):
             id: The primary key, 1 to 255 characters long.
             value: A value of the table's type, at most 1 MiB when encoded as JSON.
             if_version: If given, write only if the record still has this version.
-            ttl: Seconds until the record expires. By default it never does, even if it had a TTL.
+            ttl: Seconds until the record expires. By default it never expires, and any previous
+                TTL is cleared.
             publish: Events to commit together with the record, as for `create`.
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
@@ -330,7 +332,8 @@ class Table(Handle, Generic[T]):
             value: A value of the table's type, at most 1 MiB when encoded as JSON.
             if_version: If given, write only if the record has this version. Pass 0 to require that
                 it doesn't exist.
-            ttl: Seconds until the record expires. By default it never does, even if it had a TTL.
+            ttl: Seconds until the record expires. By default it never expires, and any previous
+                TTL is cleared.
             publish: Events to commit together with the record, as for `create`.
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
@@ -355,7 +358,7 @@ class Table(Handle, Generic[T]):
     async def delete(
         self, id: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """Delete a record. Unless you pass `if_version`, it is not an error if it doesn't exist.
+        """Delete a record. Deleting a missing record succeeds unless you pass `if_version`.
 
         Args:
             id: The primary key, 1 to 255 characters long.
@@ -408,7 +411,7 @@ class Table(Handle, Generic[T]):
         }
 
     def _encode(self, id: str, value: T) -> str:
-        """Encode a value as JSON, checking that this table will be able to decode it."""
+        """Encode a value as JSON, checking that it can be decoded as the table's type."""
         data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
         if len(data) > limits.DB_DATA_MAX:
             raise LimitError(
@@ -461,7 +464,7 @@ def indexable_fields(codec: Codec[Any]) -> dict[str, FieldKind]:
 def _field_kinds(shape: Shape) -> Iterator[FieldKind | None]:
     """Yield the field kinds that a type's values can have, with None for unindexable ones."""
     classes = [shape.cls]
-    if shape.kind == "custom":  # Such as AwareDatetime, EmailStr or HttpUrl.
+    if shape.kind == "custom":  # Pydantic types such as AwareDatetime, EmailStr or HttpUrl.
         from microos._values.pydantic_support import json_format
 
         classes = [_CLASSES_OF_FORMATS.get(json_format(shape), object)]

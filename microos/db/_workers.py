@@ -4,9 +4,10 @@
               ▲               └─▶ trio ─▶ the other tasks
               └─ next function ┘
 
-The overhead of `trio.to_thread` exceeds the cost of a SQLite read. Here, a thread hands back its
-result and goes straight on to the next function. Signaling through a pipe saves an iteration of the
-event loop, which speeds up a lone request.
+The overhead of `trio.to_thread` exceeds the cost of a SQLite read. In this pool, a worker thread
+reports its result and immediately starts the next job, without waiting for the event loop.
+Signaling completion through a pipe saves one event loop iteration, which reduces latency when only
+one request is in flight.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class _DatabaseJob:
         self.function = function
         self.has_ended = False
         self.done = trio.Event()
-        """Set in the event loop when the job has ended, unless the pipe signals that instead."""
+        """Set when the job finishes, unless its completion is signaled through the pipe."""
         self.result: Any = None
         self.error: Exception | None = None
 
@@ -51,9 +52,9 @@ class DatabaseThreadPool:
         """The number of threads that are running."""
         self._waiting: deque[_DatabaseJob] = deque()
         self._abandoned = 0
-        """The number of jobs whose callers timed out or were cancelled before they started."""
+        """The number of jobs whose callers timed out or were cancelled while the job was queued."""
         self._lock = threading.Lock()
-        """Keeps a thread from exiting on an empty queue while a job is being added."""
+        """Prevents a worker from exiting on an empty queue while a job is being added."""
         self._first: _DatabaseJob | None = None
         """The job whose completion is signaled through the pipe."""
         self._output, self._input = os.pipe()
@@ -93,7 +94,7 @@ class DatabaseThreadPool:
             if self._first is job:
                 self._first = None
             if not job.has_ended:
-                with suppress(ValueError):  # It has already started.
+                with suppress(ValueError):  # The job has already started.
                     self._waiting.remove(job)
                     self._abandoned += 1
         if job.error is not None:
@@ -102,7 +103,7 @@ class DatabaseThreadPool:
         return result
 
     async def _wait_first(self, job: _DatabaseJob) -> None:
-        while not job.has_ended:  # The pipe may signal an earlier job that was cancelled.
+        while not job.has_ended:  # The wakeup may belong to an earlier, cancelled job.
             await trio.lowlevel.wait_readable(self._output)
             os.read(self._output, 100)
 

@@ -29,15 +29,15 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
     partitions: int = ALL_PARTITIONS
     """A bit mask of the partitions to include."""
     key: str = ""
-    """An empty `key` or `origin` matches every event."""
+    """The `key` and `origin` filters are ignored when empty."""
     origin: str = ""
     since: float = 0.0
     until: float = inf
-    """`since` and `until` bound the publication time, in Unix time."""
+    """`since` and `until` restrict the range of publication times, in Unix time."""
     metadata: dict[str, str] = {}
     """Metadata entries that the event must contain."""
     platform_after: int = 0
-    """Events on platform topics match only after this position."""
+    """Events on platform topics match only if their position is greater than this one."""
 
     def matches_topic(self, topic: str) -> bool:
         """Return whether any of the patterns matches `topic`."""
@@ -49,7 +49,7 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.key or self.origin or self.metadata or self.since > 0 or self.until < inf)
 
     def matches_record(self, record: EventRecord) -> bool:
-        """Return whether a record matches. The caller has checked its topic and partition."""
+        """Return whether a record matches, assuming that its topic and partition already do."""
         return (
             self.key in ("", record.key)
             and self.origin in ("", record.origin)
@@ -99,9 +99,9 @@ class EventChunk:
         self.size += len(stored.record)
 
     def indexes(self, after: int, *, reverse: bool = False) -> range:
-        """Return the indexes of the events after a position.
+        """Return the indexes of the events that follow position `after`.
 
-        With `reverse`, return the indexes of the events before it instead, newest first.
+        With `reverse`, return the indexes of the events that precede it instead, newest first.
         """
         if reverse:
             return range(bisect_left(self._positions, after) - 1, -1, -1)
@@ -165,5 +165,5 @@ def decode_chunk(data: bytes) -> EventChunk:
     chunk.size = sum(map(len, file.records))
     counts = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
     if len(counts) > 1 or max(file.numbers, default=-1) >= len(file.topics):
-        raise RemoteProtocolError("expected an event chunk, got one with an incomplete index")
+        raise RemoteProtocolError("malformed event chunk: its index is incomplete")
     return chunk

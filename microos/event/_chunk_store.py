@@ -1,8 +1,9 @@
-"""This node's replicas of closed chunks, on disk or, without a data directory, in memory.
+"""Local storage for closed chunks: on disk, or in memory if there is no data directory.
 
-A chunk that closes on this node stays in memory until the next snapshot, because until then it
-can be rebuilt from the Raft log. Its file is written before that snapshot, which only refers to
-it. A node without a data directory holds the newest `limits.EVENTS_IN_MEMORY` bytes.
+A newly closed chunk stays in memory until the next snapshot, because until then it can be rebuilt
+from the Raft log. Snapshots refer to chunks without containing them, so the chunk's file must be
+written first. A node without a data directory retains only the most recent
+`limits.EVENTS_IN_MEMORY` bytes of events.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ class ChunkStore:
         self._needed: set[str] | None = None
         """The files that the last snapshot refers to, or None before the first snapshot."""
         self._writing = trio.Lock()
-        """Keeps two writers from sharing a temporary file, and a cleanup from deleting it."""
+        """Serializes writes and cleanups, which could otherwise clobber a temporary file."""
         self.on_damage: Callable[[], None] = lambda: None
-        """Called when a file turns out to be unreadable."""
+        """Called when a chunk file is found to be missing or corrupt."""
 
     async def open(self) -> None:
         """List the existing chunk files.
@@ -47,13 +48,13 @@ class ChunkStore:
                     self._files = set(await self._disk.names())
 
     def holds(self, closed: ClosedChunk) -> bool:
-        """Return whether this node has a replica of a chunk, on disk if it has a data directory."""
+        """Return whether this node stores the chunk, or has queued it to be written to disk."""
         if self._machine.keeps_files:
             return closed.file in self._files or self._machine.is_unsaved(closed.file)
         return closed.file in self._machine.recent
 
     def assigned(self) -> list[ClosedChunk]:
-        """Return the chunks that this node is meant to hold, newest first."""
+        """Return the chunks that this node is responsible for storing, newest first."""
         chunks, size = [], 0
         for closed in reversed(self._machine.closed):
             size += closed.size
@@ -89,7 +90,7 @@ class ChunkStore:
             self._machine.cache(closed, decode_chunk(data))
 
     async def flush(self) -> None:
-        """Write the chunks that exist only in memory.
+        """Write any unsaved chunks to disk.
 
         Raises:
             StorageError: If a file can't be written.
@@ -104,15 +105,15 @@ class ChunkStore:
         """Write the files that the next snapshot refers to, and delete unreferenced ones.
 
         Raises:
-            StorageError, OSError: If that fails, in which case the snapshot must not be written
-                yet.
+            StorageError, OSError: If a file can't be written or deleted. The caller must then
+                postpone the snapshot.
         """
         needed = self._current()
         try:
             await self.flush()
         except StorageError:
-            # Make room for the next attempt. The last snapshot may refer to the deleted files, but
-            # replaying the log after it removes their events anyway.
+            # Free up disk space for the next attempt. The last snapshot may refer to the deleted
+            # files, but replaying the Raft log from that snapshot removes their events anyway.
             await self.remove_old()
             raise
         if self._needed is not None:  # The last snapshot is valid until the next one is written.

@@ -5,20 +5,22 @@
                                                        └─ 1, 2, 4 … 60 s ─┴─▶ dead letter
 
 `event/_subscriber.py` drives the core: it reads the events, runs the handler and commits the
-offsets to the replicated `event/_group_machine.py`.
+offsets to the replicated state machine in `event/_group_machine.py`.
 
-An attempt is normally committed some time after it has started, so an event that kills the process
-would never be noticed. Crashes therefore escalate in steps, each of which costs more throughput:
+A delivery attempt is normally committed some time after it starts, so a poison event that crashes
+the process would go undetected. The consumer therefore takes increasingly strict precautions after
+each crash, at a growing cost in throughput:
 
-1. After a crash, the next events of the partition are *announced*: committed as in flight before
-   they start. So is every event that is known to have been in flight during a crash.
-2. An event that was in flight during two crashes is a *suspect*. Suspects run alone, starting with
-   the one that has the fewest attempts.
-3. Only a crash during which an event ran alone can make it a dead letter, so a poison event never
-   takes its neighbors with it.
+1. After a crash, the partition's next events are *announced*, meaning that they are committed as in
+   flight before their handlers start. The same applies to any event that is known to have been in
+   flight during a crash.
+2. An event that was in flight during two crashes is a *suspect*. Suspects run in isolation,
+   starting with the one that has been attempted the fewest times.
+3. A crash can dead-letter an event only if that event was running in isolation, so healthy events
+   are never dead-lettered along with a poison event.
 
-While an event awaits redelivery, the later events with its key are evicted from memory, to be read
-again once it has been handled. This keeps a failing key from blocking all the others.
+While an event awaits redelivery, later events with the same key are evicted from memory and reread
+once it has been handled. This prevents one failing key from blocking all the others.
 """
 
 from __future__ import annotations
@@ -49,23 +51,26 @@ from microos.event._topic import DEAD_LETTER_SUFFIX
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 IDLE_COMMIT_PERIOD = 100
-"""The number of commits between those that also advance the offsets of idle partitions.
+"""The offsets of idle partitions are advanced once in this many commits.
 
-Without them, the next owner of such a partition, and `microos event groups`, would have to scan the
-log from its last event onward.
+Otherwise, both `microos event groups` and the next owner of an idle partition would have to scan
+the event log from that partition's last event onward.
 """
 
 SUSPECT_CRASHES = 2
-"""An event runs alone once it has been in flight during this many crashes."""
+"""An event runs in isolation once it has been in flight during this many crashes."""
 
 DOUBTFUL_EVENTS = 1024
-"""After a crash, this many events of a partition are in doubt: the previous owner may have started
-them since its last commit. If a poison event lies beyond them, the next crash is closer to it.
+"""The number of events per partition that are considered in doubt after a crash.
+
+The previous owner may have started handling them after its last commit. If the poison event lies
+beyond this window, the offset still advances toward it with each crash.
 """
 
 ANNOUNCED_EVENTS = 16
-"""How many of the doubtful events are announced after one crash; after a second, all are.
-Announcing costs a key one commit per event, which is too slow for a whole backlog.
+"""The number of in-doubt events to announce after a first crash. A second crash announces them all.
+
+Announcing requires one commit for each event of a key, which is too slow for an entire backlog.
 """
 
 NOT_STARTED_DELAY = 1.0
@@ -80,7 +85,7 @@ class EventDelivery(msgspec.Struct, frozen=True):
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
-    """An event that the group has given up on."""
+    """An event that a consumer group failed to handle and will no longer retry."""
 
     stored: StoredEvent
     attempts: int
@@ -112,12 +117,12 @@ class _PendingEvent(msgspec.Struct, eq=False):
     crashes: int = 0
     """See `UnackedEvent`."""
     is_doubtful: bool = False
-    """Whether a previous owner may have started it."""
+    """Whether a previous owner of the partition may have started handling this event."""
     needs_announcing: bool = False
     is_announced: bool = False
-    """Whether its next attempt has been announced."""
+    """Whether the next delivery attempt has been announced."""
     due: float = -inf
-    """The earliest time of its redelivery, on the node's clock."""
+    """The earliest time at which the event may be redelivered, on the node's clock."""
     reason: str = ""
     """Why the last attempt failed."""
 
@@ -129,39 +134,40 @@ class _PendingEvent(msgspec.Struct, eq=False):
 class _PartitionCursor(msgspec.Struct, eq=False):
     number: int
     position: int
-    """Every event up to here has been read, except those covered by `inherited` and `lagging`."""
+    """The read position. `inherited` and `lagging` track the earlier events still to be read."""
     inherited: dict[int, UnackedEvent]
     """The previous owner's unacknowledged events that haven't been read again yet, by position."""
     lagging: dict[int, int]
-    """Maps each key that lags behind `position` to the position up to which it has been read."""
+    """Maps each key that lags behind `position` to its own read position."""
     doubtful: int
-    """The previous owner may have started the events up to this position."""
+    """The previous owner may have started handling the events up to this position."""
     crashes: int
     """See `PartitionProgress`."""
     doubted: int = 0
-    """How many doubtful events have been read."""
+    """The number of in-doubt events that have been read so far."""
     pending: dict[int, _PendingEvent] = {}
     """The events that have been read but not yet handled, by position."""
     running: int = 0
     is_read: bool = False
-    """Whether the current read covers this partition. If not, it waits for a later read."""
+    """Whether the read in progress includes this partition."""
     rereading: set[int] = set()
-    """The keys in `lagging` that the current read covers."""
+    """The keys in `lagging` that the read in progress includes."""
     is_revoked: bool = False
-    """Whether the partition is to be released as soon as nothing is running."""
+    """Whether the partition must be released once its running handlers have finished."""
     has_progress: bool = False
     """Whether there is uncommitted progress."""
 
 
 class ConsumerCore:
-    """Schedules the events of one consumer in a group.
+    """Schedules event deliveries for one consumer in a consumer group.
 
     Args:
-        attempts: The number of attempts after which an event becomes a dead letter.
-        ordered: Whether an event waits for earlier ones with the same key.
+        attempts: The number of attempts after which an event is dead-lettered.
+        ordered: Whether events with the same key must be handled in order.
         parallel: The maximum number of events that are handled concurrently.
-        may_isolate: Returns whether a suspect may start. Suspects of other groups in the same
-            process must not run alongside it, or both would be blamed for a crash.
+        may_isolate: Returns whether an event that is suspected of causing crashes may start. Two
+            groups in one process must not run suspects concurrently, or a crash would be attributed
+            to both events.
     """
 
     def __init__(
@@ -178,18 +184,16 @@ class ConsumerCore:
         self._may_isolate = may_isolate
         self._partitions: dict[int, _PartitionCursor] = {}
         self._read_omits_partition = False
-        """Whether the current read omits a partition."""
+        """Whether any assigned partition is excluded from the read in progress."""
         self._revoked: dict[int, _PartitionCursor] = {}
-        """The subset of `_partitions` that is released as soon as nothing is running."""
+        """The partitions to release once their running handlers have finished."""
         self._queues: dict[int, deque[_PendingEvent]] = {}
         """The pending events by key. Only the head of each queue may run."""
         self._ready: deque[_PendingEvent] = deque()
         self._doubtful: deque[_PendingEvent] = deque()
         """The events that are waiting to be announced."""
         self._suspects: list[tuple[int, int, _PendingEvent]] = []
-        """The suspects that are waiting to be announced, as a heap of (attempts, position,
-        event).
-        """
+        """The suspects awaiting announcement, as a heap of (attempts, position, event)."""
         self._delayed: list[tuple[float, int, _PendingEvent]] = []
         """The events that await redelivery, as a heap of (due, position, event)."""
         self._announced: list[_PendingEvent] = []
@@ -198,11 +202,11 @@ class ConsumerCore:
         """The announced events that can start now."""
         self._dead: list[_PendingEvent] = []
         self._releasing: frozenset[int] = frozenset()
-        """The partitions that the commit in flight releases."""
+        """The partitions being released by the in-flight commit."""
         self._commits = 0
         self._running = 0
         self._suspect: _PendingEvent | None = None
-        """The suspect that is announced or running. While it is set, no other event may start."""
+        """The suspect event being isolated. While this is set, no other event may start."""
         self._bytes = 0
         self.is_leaving = False
         """Whether the node is stopping (see `leave`)."""
@@ -228,15 +232,16 @@ class ConsumerCore:
         )
 
     def revoke(self, partition: int) -> None:
-        """Start no more events from a partition, and release it once it is idle."""
+        """Stop delivering events from a partition, and release it once it is idle."""
         if partition in self._partitions:
             self._revoked[partition] = self._partitions[partition]
             self._revoked[partition].is_revoked = True
 
     def leave(self) -> None:
-        """Revoke all partitions, and commit the running attempts as if they hadn't started.
+        """Revoke all partitions, and exclude the running attempts from the committed counts.
 
-        That way they don't count if the process is killed or they outlast its grace period.
+        This way, an event doesn't use up an attempt if the process is killed or the handler
+        outlasts the shutdown grace period.
         """
         if not self.is_leaving:
             self.is_leaving = True
@@ -252,11 +257,14 @@ class ConsumerCore:
     # Reading.
 
     def next_read(self) -> tuple[int, int] | None:
-        """Return the position to read after and a partition bit mask, or None if all are full."""
+        """Return the start position and partition bit mask for the next read.
+
+        Return None if no partition can accept more events.
+        """
         after, partitions = inf, 0
         self._read_omits_partition = False
         has_room = self._bytes < limits.EVENTS_PENDING_BYTES
-        for each in self._partitions.values():  # Hot path: 64 iterations for every event.
+        for each in self._partitions.values():  # Hot path: up to 64 iterations per event.
             # `read_until` only advances the partitions that are marked here.
             each.is_read = (
                 has_room and not each.pending and not each.is_revoked
@@ -277,13 +285,13 @@ class ConsumerCore:
 
     @property
     def waits_for_read(self) -> bool:
-        """Whether a partition needs events that the current read doesn't cover."""
+        """Whether a partition needs events but is excluded from the read in progress."""
         return self._read_omits_partition and any(
             not each.is_read and self._can_read(each) for each in self._partitions.values()
         )
 
     def _can_read(self, partition: _PartitionCursor) -> bool:
-        # Hysteresis: a partition that filled up isn't read again until it is half empty.
+        # Hysteresis: once a partition's buffer is full, reading resumes only when it is half empty.
         limit = limits.EVENTS_PENDING if partition.is_read else limits.EVENTS_PENDING // 2
         return (
             not partition.is_revoked
@@ -300,8 +308,8 @@ class ConsumerCore:
         return 0 if has_failed else limits.EVENTS_PENDING_PER_KEY - len(queue)
 
     def _needs_more(self, key: int) -> bool:
-        """Return whether a lagging key has drained enough to read more of its events."""
-        # Catching up rereads the events of other keys too, so it isn't worth doing for a few.
+        """Return whether a lagging key's queue has drained enough to read more events."""
+        # Catching up also rereads the events of other keys, so wait until a large batch fits.
         return self._key_capacity(key) >= limits.EVENTS_PENDING_PER_KEY // 2
 
     def offer(self, stored: StoredEvent) -> None:
@@ -337,7 +345,7 @@ class ConsumerCore:
             self._enqueue(event)
 
     def _new_pending(self, partition: _PartitionCursor, stored: StoredEvent) -> _PendingEvent:
-        """Build the state of a newly read event, including what previous owners committed."""
+        """Build a newly read event's state, including attempts made by previous owners."""
         event = _PendingEvent(stored, is_doubtful=stored.position <= partition.doubtful)
         if event.is_doubtful:
             partition.doubted += 1
@@ -350,7 +358,8 @@ class ConsumerCore:
             event.crashes = known.crashes + known.is_running
             event.needs_announcing |= event.crashes > 0
             if event.crashes > SUSPECT_CRASHES:
-                # It crashed while running alone, so the earlier crashes count as attempts too.
+                # The process crashed while this event ran in isolation, so count the earlier
+                # crashes as attempts too.
                 event.attempts = max(event.attempts, event.crashes)
             event.reason = (
                 "the process crashed each time its handler ran"
@@ -361,7 +370,7 @@ class ConsumerCore:
 
     def read_until(self, position: int) -> None:
         """Record that every event up to `position` has been offered."""
-        for each in self._partitions.values():  # Hot path: 64 iterations for every event.
+        for each in self._partitions.values():  # Hot path: up to 64 iterations per event.
             if each.is_read and not each.is_revoked:
                 if each.lagging or each.inherited:
                     self._advance(each, position)
@@ -378,7 +387,7 @@ class ConsumerCore:
                 partition.has_progress = True
         partition.rereading = set()
         for removed in [each for each in partition.inherited if each <= position]:
-            del partition.inherited[removed]  # It has expired, or will be read again later.
+            del partition.inherited[removed]  # The event has expired or will be reread later.
             partition.has_progress = True
 
     def _queue_of(self, stored: StoredEvent) -> int:
@@ -407,7 +416,10 @@ class ConsumerCore:
         return self._delayed[0][0] if self._delayed else inf
 
     def take(self, now: float) -> list[EventDelivery | DeadLetter]:
-        """Return the work to start now. Report each outcome with `handled` or `failed`."""
+        """Return the deliveries and dead letters that are ready to be processed.
+
+        The caller reports each outcome by calling `handled` or `failed`.
+        """
         while self._delayed and self._delayed[0][0] <= now:
             event = heappop(self._delayed)[2]
             event.due = -inf
@@ -422,19 +434,19 @@ class ConsumerCore:
         begins, self._startable = self._startable, []
         for event in begins:
             self._deliver(event, work)
-        # Leave slots for the events to announce, or a backlog would starve them.
+        # Reserve capacity for the events awaiting announcement, or a backlog would starve them.
         while self._ready and self._free_slots > len(self._doubtful):
             self._deliver(self._ready.popleft(), work)
         return work
 
     @property
     def is_isolating(self) -> bool:
-        """Whether a suspect is announced or running."""
+        """Whether an event that is suspected of causing crashes is being run in isolation."""
         return self._suspect is not None
 
     @property
     def _free_slots(self) -> int:
-        """How many more events may start now."""
+        """The number of additional deliveries that may start without exceeding the limit."""
         if self._suspects or self._suspect is not None:
             return 0
         return self._parallel - self._running - len(self._announced) - len(self._startable)
@@ -480,8 +492,7 @@ class ConsumerCore:
         """Record that the handler failed, and schedule a redelivery or a dead letter.
 
         Args:
-            permanent: Whether retrying is pointless, so that the event is dead-lettered
-                immediately.
+            permanent: If true, dead-letter the event immediately instead of retrying it.
         """
         partition, event = self._mark_finished(stored)
         event.reason = reason
@@ -496,14 +507,14 @@ class ConsumerCore:
         self._enqueue(event)
 
     def not_started(self, stored: StoredEvent, now: float) -> None:
-        """Redeliver an event without using up an attempt: it never ran, or was interrupted."""
+        """Redeliver an unstarted or interrupted event without counting the attempt."""
         _, event = self._mark_finished(stored)
         event.attempts -= 1
         event.due = now + NOT_STARTED_DELAY
         self._enqueue(event)
 
     def _evict_successors(self, partition: _PartitionCursor, queue: deque[_PendingEvent]) -> None:
-        """Evict all but the first event of a key from memory, until that one has been handled."""
+        """Evict the events queued behind a failed one, to be reread once it has been handled."""
         first = queue[0].stored
         while len(queue) > 1:
             stored = queue.pop().stored
@@ -532,7 +543,7 @@ class ConsumerCore:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether announced events or other consumers are waiting for the next commit."""
+        """Whether the next commit is needed to announce events or to release a partition."""
         return self._can_announce or any(not each.running for each in self._revoked.values())
 
     @property
@@ -542,7 +553,9 @@ class ConsumerCore:
         return bool(self._doubtful) and self._free_slots > 0
 
     def prepare_commit(self, queued: Collection[int] = ()) -> tuple[PartitionProgress, ...]:
-        """Return the progress since the last call. Call `committed` once it is in the Raft log.
+        """Return the progress made since the last call, for the caller to commit.
+
+        Call `committed` once the progress has been written to the Raft log.
 
         Args:
             queued: The positions of the deliveries that haven't reached their handler yet.
@@ -584,7 +597,8 @@ class ConsumerCore:
             elif not event.is_suspect:
                 attempts -= position in queued
             elif is_in_flight and not event.is_running:
-                attempts += 1  # If it kills the process, there won't be another commit.
+                # Count the attempt in advance, since a crash would prevent any later commit.
+                attempts += 1
             events.append(UnackedEvent(position, attempts, is_in_flight, event.crashes))
         is_doubtful = (
             min((partition.position, *partition.lagging.values())) < partition.doubtful
@@ -601,7 +615,7 @@ class ConsumerCore:
         )
 
     def committed(self) -> None:
-        """Record that the last commit is in the Raft log."""
+        """Record that the last prepared commit has been written to the Raft log."""
         self._releasing = frozenset()
         self._startable += self._announced
         self._announced = []

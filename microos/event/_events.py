@@ -63,7 +63,7 @@ RETRY_DELAY = 1.0
 """Seconds before a subscription retries a failed read."""
 
 LAG_MAX = 10_000
-"""Counting a group's lag means scanning the log, so it stops at this many events."""
+"""The cap on a group's reported lag, because counting it requires scanning the event log."""
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
@@ -88,7 +88,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
     lag: int
     """The number of events that the group hasn't handled yet, capped at 10,000."""
     failing: int
-    """How many of those have failed at least once and are being retried."""
+    """The number of unhandled events that have failed at least once and are being retried."""
 
 
 class Events(Handle):
@@ -109,13 +109,14 @@ class Events(Handle):
     """
 
     def __init__(self, kernel: Kernel, messages: MessageBus, *, name: str, origin: str) -> None:
-        """`origin` is the name of this node's service, or of the node if it has none."""
+        """`origin` labels published events with the service name, or else the node name."""
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._messages = messages
         self._origin = origin
-        # A member registers the event machine even with Redis, since snapshots may hold its state.
+        # Members register the event state machine even when Redis is the backend, because existing
+        # snapshots may contain its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
         self._store = _open_store(kernel, self._log)
         self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
@@ -134,10 +135,10 @@ class Events(Handle):
     def topic(self, topic: str, type: Any = Any) -> Topic[Any]: ...
     @any_thread
     def topic(self, topic: str, type: Any = Any) -> Topic[Any]:
-        """Return a handle for publishing and subscribing to a topic. This does no I/O.
+        """Return a handle for publishing and subscribing to a topic, without performing I/O.
 
         Args:
-            topic: A dot-separated name, such as `order.placed`. If you only subscribe, it can be a
+            topic: A dot-separated name, such as `order.placed`. For subscribing, this can also be a
                 pattern in which `*` matches one segment and `**` matches any number of segments.
             type: The type of the event values. By default, any supported value is accepted.
 
@@ -253,7 +254,7 @@ class Events(Handle):
         return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
 
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
-        """Publish the dead letter for an event that `group` gave up on."""
+        """Publish a dead letter for an event that `group` failed to handle."""
         record = letter.record(group)
         await self._append(record.topic, [record], TIMEOUT)
 
@@ -329,8 +330,8 @@ class Events(Handle):
     ) -> list[Event[Any]]:
         """Search the retained events.
 
-        Events that the caller isn't authorized to read are omitted, so you may get fewer than
-        `limit` even though more match.
+        Events that the caller isn't authorized to read are omitted, so the result may contain
+        fewer than `limit` events even though more of them match.
 
         Args:
             topic: A topic or a pattern. The default matches everything except platform topics and
@@ -388,8 +389,8 @@ class Events(Handle):
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return every retained event with the given key, across topics and in log order.
 
-        As with `search`, platform topics, dead letters and events that the caller isn't authorized
-        to read are omitted.
+        As with `search`, the result omits platform topics, dead letters and any events that the
+        caller isn't authorized to read.
 
         Args:
             key: The key that the events were published with.
@@ -401,7 +402,7 @@ class Events(Handle):
         """
         require_str("key", key)
         if not key:
-            raise ValueError("chain: the key is empty; events without a key have no chain")
+            raise ValueError("chain: the key is empty; pass the key that the events were given")
         pages = _PageIterator(self, EventFilter(key=key))
         with self._read_timeout("chain", timeout):
             return [
@@ -438,10 +439,10 @@ class Events(Handle):
                 with self._kernel.access_control.until_rules_change():
                     page = await self._store.read(after, event_filter, until=until)
             except (UnavailableError, UncertainError):
-                # A subscription outlasts an outage of Redis or of the members.
+                # Keep retrying, so that the subscription survives a Redis or cluster outage.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
-            if page is None:  # The policy changed, so authorize again.
+            if page is None:  # The authorization policy changed, so check access again.
                 continue
             self._report_missing(page, event_filter)
             after, events = page.position, self._readable(page.events)
@@ -494,7 +495,7 @@ class Events(Handle):
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
 
-        If a handler joins the group later, it is created again as a new group.
+        If a consumer later joins a group with the same name, the group is recreated from scratch.
 
         Args:
             group: The name of the group.
@@ -520,8 +521,8 @@ class Events(Handle):
     ) -> Retention:
         """Get or change the cluster-wide retention policy.
 
-        Settings that you omit keep their value, so a call without arguments just returns the
-        policy.
+        Settings that you omit are left unchanged, so calling this method without arguments returns
+        the current policy.
 
         Args:
             seconds: How long events are retained, at least 1. A new cluster uses 24 hours.
@@ -545,7 +546,7 @@ class Events(Handle):
         if size is not None:
             require_count("size", size)
         for value in (seconds, size):
-            # Other systems take 0 to mean unlimited, but here it would remove every event.
+            # Other systems treat 0 as unlimited, but here it would remove every event.
             if value is not None and not 1 <= value < 1 << 62:
                 raise ValueError(f"retention: `seconds` and `size` must be at least 1, got {value}")
         for topic, quota in (quotas or {}).items():
@@ -607,8 +608,8 @@ class Topic(Handle, Generic[T]):
 
         Raises:
             NoQuorumError: If there is no leader, so the event wasn't stored.
-            UncertainError: If the event may or may not have been stored. If it has an `id`, it is
-                safe to publish it again.
+            UncertainError: If the event may or may not have been stored. If you passed an `id`, it
+                is safe to retry.
             LimitError: If the event is too large, or the topic has reached its quota.
             UnauthorizedError: If the caller isn't allowed to publish to the topic.
             TypeError: If `value` is not of the topic's type, or can't be encoded.
@@ -644,7 +645,7 @@ class Topic(Handle, Generic[T]):
         content_type: str = "",
         timeout: float = TIMEOUT,
     ) -> list[str]:
-        """Publish several events in order, which is much faster than one call per event.
+        """Publish several events in order. This is much faster than calling `publish` for each.
 
         A batch of up to 1,024 events and 512 KiB is stored atomically. Larger calls are split into
         several batches.
@@ -707,13 +708,14 @@ class Topic(Handle, Generic[T]):
 
         The subscription starts when you enter its `async with` block or, if you don't use one, on
         the first read. By default it yields only events that are published after that. A slow
-        reader misses nothing as long as the events are retained.
+        reader misses no events unless they expire before it reads them.
 
         Every subscription sees every event. To share the work between nodes instead, declare a
         handler with `Service.on` and `durable=True`.
 
         Args:
-            since: If given, replay the retained events from this Unix time onward. Pass 0 for all.
+            since: If given, replay the retained events from this Unix time onward. Pass 0 to
+                replay all of them.
             after: If given, resume after this `Event.position`.
             origin: If given, yield only events published by this service or node.
             metadata: If given, yield only events whose metadata contains all of these entries.
@@ -784,7 +786,7 @@ class EventReader(ClosableIterator[Event[T]]):
 
 
 class _PageIterator:
-    """Pages through the matching events, up to where the log ended when iteration began."""
+    """Pages through the matching events that existed when iteration began."""
 
     def __init__(self, events: Events, event_filter: EventFilter, after: int = 0) -> None:
         self._events = events
@@ -806,7 +808,7 @@ class _PageIterator:
 
 
 def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
-    # Import lazily, because most nodes are members and need none of these modules.
+    # Import lazily, because most nodes use the local event log and never need these modules.
     if kernel.settings.event.backend:
         from microos.event._redis import RedisLog
 

@@ -1,21 +1,22 @@
 """State machine 4: consumer groups, with their partition assignments and committed offsets.
 
-A group has 64 partitions. The hash of an event's key selects its partition, and each partition has
-one owner at a time, so events with the same key are handled in order.
+Each group divides its events into 64 partitions by key hash. A partition has only one owner at a
+time, so events with the same key are handled in order.
 
     join, leave, end of a session ─▶ rebalance
         unowned partition ─▶ assigned to its new owner immediately
         owned partition   ─▶ released by its owner once the running handlers have finished
 
 Owners commit their progress as an offset plus a list of exceptions: every event up to `position`
-has been handled, apart from the unacknowledged ones. If an owner's session ends, the next owner
-resumes from there. It can't know which later events had started, and one of them may have killed
-the process, so the partition counts the crash.
+has been handled, apart from those listed as unacknowledged. If an owner's session ends, the next
+owner resumes from the committed offset. There is no record of which later events were in flight,
+and one of them may have crashed the process, so the partition's crash count is incremented.
 
-A consumer whose node is stopping is assigned no more partitions, so each one that it releases moves
-on immediately. It starts no new events either, so the end of its session isn't counted as a crash.
+A consumer whose node is shutting down receives no new partitions, and each partition that it
+releases is reassigned immediately. It also stops delivering events, so the end of its session isn't
+counted as a crash.
 
-The machine never sees the events themselves, which lets groups work with any event store.
+This state machine never accesses the events themselves, so groups work with any event store.
 """
 
 from collections.abc import Callable
@@ -44,11 +45,11 @@ class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     position: _Position
     attempts: _Count = 0
-    """How many times it has reached a handler."""
+    """The number of times that the event has been delivered to a handler."""
     is_running: bool = False
-    """Whether it is in flight: its handler is running or about to start."""
+    """Whether the event is in flight, meaning that its handler is running or about to start."""
     crashes: _Count = 0
-    """The number of owners that have crashed with it in flight since its handler last raised."""
+    """The number of crashes with this event in flight. Reset when its handler raises."""
 
 
 class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
@@ -56,14 +57,15 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
 
     partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
     position: _Position
-    """The offset: every event up to here has been handled, except as listed in `pending` and
-    `lagging`.
+    """The committed offset.
+
+    Every event up to this position has been handled, except as listed in `pending` and `lagging`.
     """
     pending: Annotated[
         tuple[UnackedEvent, ...], msgspec.Meta(max_length=2 * limits.EVENTS_PENDING)
     ] = ()
     crashes: Annotated[int, msgspec.Meta(ge=0, le=2)] = 0
-    """How many consecutive owners, up to two, lost their session with events in doubt."""
+    """The number of consecutive owners, capped at two, that crashed with events in doubt."""
     releases: bool = False
     """Whether the owner releases the partition with this commit."""
     lagging: Annotated[
@@ -73,7 +75,7 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Add a consumer to a group. If the group is new, it starts after `position`."""
+    """Add a consumer to a group. A new group starts consuming after `position`."""
 
     group: _Name
     consumer: int
@@ -102,7 +104,7 @@ class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """A sequence number, so that a delayed commit can't overwrite a newer one."""
     progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
     still_owned: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
-    """Set only if the consumer's node is stopping: the partitions it may still be working on."""
+    """The partitions that the consumer may still be processing. Set only during shutdown."""
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -139,7 +141,7 @@ class GroupPartition(msgspec.Struct, array_like=True):
 class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
     last_commit: int = 0
-    """The sequence number of its last commit."""
+    """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
 
 
@@ -147,7 +149,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The replicated state of one consumer group."""
 
     patterns: tuple[str, ...]
-    """The topic patterns that all consumers share. They can only change while there are none."""
+    """The topic patterns shared by all consumers. They can change only if the group is empty."""
     consumers: list[tuple[ConsumerId, _ConsumerState]]
     """The consumers, in the order in which they joined."""
     partitions: list[GroupPartition]
@@ -155,7 +157,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The group skips the events on platform topics up to this position."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
-        """Return a filter for this group's events in the partitions of a bit mask."""
+        """Return a filter for this group's events, restricted to the `partitions` bit mask."""
         return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
 
     def unhandled(self, chunk: EventChunk) -> int:
@@ -204,7 +206,7 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
-    """The state machine that holds all consumer groups."""
+    """The replicated state machine that tracks all consumer groups."""
 
     number = NUMBER
     name = "consumer groups"
@@ -243,7 +245,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
         if group.consumers and set(group.patterns) != set(body.patterns):
-            # Each event goes to a single consumer, so one with different topics would skip it.
+            # Each event is delivered to only one consumer, so it would be lost if that consumer
+            # didn't subscribe to its topic.
             raise ConflictError(
                 f"group {body.group!r} has consumers with different topics: "
                 f"{', '.join(group.patterns)}; "
@@ -267,7 +270,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         group = self.groups.get(body.group)
         state = None if group is None else group.consumer(consumer)
         if group is None or state is None or body.number <= state.last_commit:
-            return  # A stale commit, or the consumer's partitions have been reassigned.
+            return  # The commit is stale, or the consumer is no longer in the group.
         state.last_commit = body.number
         has_released = False
         for progress in body.progress:
@@ -299,7 +302,10 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
-        """Reassign the partitions of ended sessions. Cost: O(groups + consumers)."""
+        """Reassign the partitions owned by sessions that have ended.
+
+        Cost: O(groups + consumers).
+        """
         events: list[object] = []
         removed = set(sessions)
         for name, group in self.groups.items():
@@ -332,7 +338,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
-        """Spread the partitions evenly over the consumers, moving as few as possible."""
+        """Distribute the partitions evenly among the consumers, with minimal reassignment."""
         group = self.groups[name]
         consumers = group.staying()
         events.append(GroupChanged(name))

@@ -19,7 +19,7 @@ from microos._base.hashing import xxh3
 from microos.errors import RemoteProtocolError
 
 WINDOW = 600_000_000
-"""The minimum time for which an ID is deduplicated, in microseconds of log time."""
+"""The minimum length of the deduplication window, in microseconds of Raft log time."""
 
 BUCKETS = 4096
 
@@ -36,11 +36,11 @@ class IdBlock(msgspec.Struct, frozen=True, array_like=True):
     """A run of consecutive IDs that expire together."""
 
     began: int
-    """The log time of the first ID, in microseconds."""
+    """The Raft log time at which the first ID was added, in microseconds."""
     newest: int
-    """The log time of the last ID, in microseconds."""
+    """The Raft log time at which the last ID was added, in microseconds."""
     last: int
-    """The position of the last ID's event."""
+    """The position of the newest event in the block."""
     count: int
 
 
@@ -106,7 +106,7 @@ class IdWindow:
             self._buckets.clear()
 
     def snapshot(self) -> IdWindowSnapshot:
-        """Return the state. It shares the mutable buckets, so encode it immediately."""
+        """Return a snapshot, which must be encoded immediately because it aliases the buckets."""
         return IdWindowSnapshot(
             self._expired_until, tuple(self._blocks), tuple(sorted(self._buckets.items()))
         )

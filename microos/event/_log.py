@@ -48,10 +48,10 @@ DISK_POLL_INTERVAL = 1.0
 """Seconds between checks of the free disk space while events are arriving."""
 
 DISK_POLL_INTERVAL_PAUSED = 2.0
-"""Seconds between those checks while publishing is paused."""
+"""Seconds between checks of the free disk space while publishing is paused."""
 
 CHUNK_CACHE_SIZE = 8
-"""How many decoded chunks are cached for readers."""
+"""The maximum number of decoded chunks that are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
 
@@ -73,9 +73,9 @@ class EventLog:
         self.on_expired: Callable[[EventChunk], Awaitable[None]] = _ignore
         """Called on the leader with each chunk that the retention policy removes."""
         self._expiring = trio.Lock()
-        """Loads removed chunks one at a time, since a thousand of them wouldn't fit in memory."""
+        """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
-        """Whether files of removed chunks may still exist."""
+        """Whether the files of expired chunks may still be on disk."""
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
         if self.machine.keeps_files:
@@ -86,7 +86,7 @@ class EventLog:
         if isinstance(event, MachineRestored):
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
-        # A starting node replays old entries, which the leader at the time has already reported.
+        # Don't report entries replayed during startup; an earlier leader has already reported them.
         reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, ChunkRemoved):
             if reports:
@@ -119,7 +119,7 @@ class EventLog:
 
     @cached_property
     def _remote(self) -> EventStore:
-        """Another member's log, which this node reads while it is an observer."""
+        """The remote event store to read from while this node is an observer."""
         from microos.event._remote import RemoteLog  # Imported lazily, as few nodes need it.
 
         return RemoteLog(self._kernel, self._publisher)
@@ -131,7 +131,8 @@ class EventLog:
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
-            await trio.lowlevel.checkpoint()  # Otherwise the wait below is the checkpoint.
+            # In all other cases, the wait below provides the checkpoint.
+            await trio.lowlevel.checkpoint()
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.machine.last:
                 page = await self._next_page(after, event_filter)
@@ -222,17 +223,18 @@ class EventLog:
         self, event_filter: EventFilter, after: int, *, reverse: bool = False
     ) -> list[ClosedChunk | EventChunk]:
         """Return the chunks that may contain matching events, in scan order."""
-        # Even if the open chunk is closed during the scan, this object keeps its events.
+        # This reference stays valid even if the open chunk is closed during the scan.
         chunks: list[ClosedChunk | EventChunk] = [self.machine.open]
         for each in reversed(self.machine.closed):
             if not reverse and each.last <= after:
-                break  # Most readers are near the end, and there can be thousands of chunks.
+                # Stop early: most readers are near the tail, and there can be thousands of chunks.
+                break
             if each.latest / 1e6 >= event_filter.since and each.earliest / 1e6 < event_filter.until:
                 chunks.append(each)
         return chunks if reverse else chunks[::-1]
 
     async def _serve_read(self, call: IncomingCall) -> bytes:
-        """Serve a read or a search for a node that has no log."""
+        """Serve a read or search request from a node that has no local event log."""
         if not self._kernel.log.is_local:
             raise UnavailableError("this node has no event log; try another member")
         request = _decode_request(call.body)
@@ -265,11 +267,11 @@ class EventLog:
         return chunk
 
     async def _manage_disk_space(self) -> None:
-        """Reserve disk space for config and locks, which share the Raft log with events.
+        """Reserve disk space for configuration and locks, which share the Raft log with events.
 
-        Every node retains the same events, so the leader decides for all of them when to pause
-        publishing. Each node also deletes the files of removed chunks here, because the next
-        snapshot may be a long way off.
+        Every node retains the same events, so the leader decides on behalf of the whole cluster
+        when to pause publishing. On every node, this task also deletes the files of expired chunks,
+        because the next snapshot may not be taken for a long time.
         """
         while True:
             if self.machine.is_paused:
@@ -286,11 +288,12 @@ class EventLog:
                 if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
-                    if is_short or self.machine.is_paused:  # The command also applies retention.
+                    # The command also enforces the retention policy.
+                    if is_short or self.machine.is_paused:
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):
                 self._has_old_files = True  # Retry in the next round.
 
 
 async def _ignore(chunk: EventChunk) -> None:
-    """The default for `EventLog.on_expired`."""
+    """Do nothing. This is the default `EventLog.on_expired` callback."""

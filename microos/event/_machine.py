@@ -4,13 +4,13 @@
                   │ no
                   └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ removed
 
-The state consists of the open chunk, a descriptor for each closed chunk, and the IDs of the last
-ten minutes. The closed chunks themselves aren't part of it: a node writes them to files before it
-takes a snapshot (`event/_chunk_store.py`), and until then they can be rebuilt from the Raft log.
+The state consists of the open chunk, a descriptor for each closed chunk, and the event IDs seen in
+the last ten minutes. It excludes the closed chunks themselves: a node writes those to files before
+taking a snapshot (`event/_chunk_store.py`), and until then can rebuild them from the Raft log.
 
-Positions increase monotonically over the life of the cluster. An event's position is the log index
-of its entry or, because an entry can hold many events, the previous position plus one if that is
-greater.
+Positions increase monotonically over the life of the cluster. An event's position is normally the
+index of its Raft log entry. Because one entry can contain many events, the position is raised where
+necessary to one more than that of the previous event.
 
 Retention is based on log time, so every node removes the same chunks.
 """
@@ -37,10 +37,10 @@ CHUNK_BYTES = 1 * limits.MIB
 """A chunk is closed once it reaches this size."""
 
 CHUNK_TOPICS = 256
-"""A chunk is also closed at this many topics, because its descriptor lists them all."""
+"""The maximum number of topics per chunk, since a chunk's descriptor lists all of its topics."""
 
 CHUNKS_PER_RETENTION = 24
-"""A chunk is also closed once it spans the retention period divided by this number."""
+"""A chunk spans at most the retention period divided by this number."""
 
 SECOND = 1_000_000
 """One second of log time, which is counted in microseconds."""
@@ -60,7 +60,7 @@ class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
     seconds: _Number | None = None
     size: _Number | None = None
     quotas: dict[str, _Number] = {}
-    """Topics that aren't listed keep their quota. A quota of 0 removes it."""
+    """Topics that aren't listed keep their current quota. A value of 0 removes the quota."""
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
@@ -116,22 +116,22 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
     """The descriptor of a closed, immutable chunk."""
 
     first: int
-    """The position of its first event."""
+    """The position of the chunk's first event."""
     last: int
     time: int
-    """The log time at which it was closed, in microseconds."""
+    """The Raft log time at which the chunk was closed, in microseconds."""
     size: int
     digest: int
-    """The XXH3-64 hash of its file."""
+    """The XXH3-64 hash of the chunk's file."""
     earliest: int
-    """`earliest` and `latest` bound the timestamps of its events, in microseconds of Unix time."""
+    """`earliest` and `latest` span the chunk's event timestamps, in microseconds of Unix time."""
     latest: int
     topics: dict[str, int]
-    """The number of bytes that each topic takes up."""
+    """The total size of each topic's events in bytes."""
 
     @property
     def file(self) -> str:
-        """The name of its file."""
+        """The name of the chunk's file."""
         return f"events-{self.first:016x}-{self.digest:016x}"
 
 
@@ -170,19 +170,19 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
-    """The state machine that holds the cluster's durable events."""
+    """The replicated state machine that stores the cluster's durable events."""
 
     number = NUMBER
     name = "events"
 
     def __init__(self) -> None:
         self.keeps_files = False
-        """Whether this node stores closed chunks on disk. If not, it evicts the older ones."""
+        """Whether closed chunks are stored on disk. If not, only the newest ones are retained."""
         self.recent: dict[str, EventChunk] = {}
         """The closed chunks that are in memory, by file name."""
         self._recent_size = 0
         self._unsaved: dict[str, bytes] = {}
-        """The contents of the files that this node hasn't written yet."""
+        """The contents of the chunk files that haven't been written to disk yet."""
         self.load(_EventLogSnapshot())
 
     def load(self, state: _EventLogSnapshot) -> None:
@@ -197,7 +197,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self._times = state.times
         """The open chunk's lowest and highest event timestamps, in microseconds of Unix time."""
         self._topics = dict(state.topics)
-        """The number of bytes that each topic takes up in the open chunk."""
+        """The total size in bytes of each topic's events in the open chunk."""
         self._size = sum(closed.size for closed in self.closed)
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
@@ -210,7 +210,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
-        """Apply one command. Cost: O(its events), plus O(chunk) if it closes one."""
+        """Apply one command. Cost: O(events published), plus O(chunk size) to close a chunk."""
         try:
             match command:
                 case PublishEvents():
@@ -323,7 +323,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
     # This node's cache of closed chunks, which is not part of the replicated state.
 
     def cache(self, closed: ClosedChunk, chunk: EventChunk) -> None:
-        """Cache a chunk in memory, evicting the oldest ones that exceed the limit."""
+        """Cache a chunk in memory, evicting the oldest chunks if the cache exceeds its limit."""
         if closed.file not in self.recent:
             self.recent[closed.file] = chunk
             self._recent_size += chunk.size
@@ -337,7 +337,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self._recent_size -= chunk.size
 
     def unsaved(self) -> dict[str, bytes]:
-        """Return the contents of the files that this node hasn't written yet, by name."""
+        """Return the contents of the unsaved chunk files, keyed by file name."""
         return dict(self._unsaved)
 
     def is_unsaved(self, file: str) -> bool:
@@ -345,7 +345,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         return file in self._unsaved
 
     def receive(self, files: Mapping[str, bytes]) -> None:
-        """Adopt the contents of the chunk files that a restored snapshot refers to."""
+        """Store the received contents of the chunk files that a restored snapshot refers to."""
         for closed in self.closed:
             data = files.get(closed.file)
             if data is None or xxh3(data) != closed.digest:
@@ -356,7 +356,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                 self.cache(closed, decode_chunk(data))
 
     def saved(self, file: str) -> None:
-        """Record that a file is now durable."""
+        """Record that a chunk file has been durably written."""
         self._unsaved.pop(file, None)
 
     def chunk_in_memory(self, closed: ClosedChunk) -> EventChunk | None:

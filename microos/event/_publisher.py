@@ -1,6 +1,7 @@
 """Publishes a node's events, batching concurrent calls into a single Raft log entry.
 
-The cost is mostly per entry rather than per event, so a batch costs little more than one event.
+Most of the overhead is per log entry, so committing a batch costs little more than committing a
+single event.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ from microos.event._machine import (
 from microos.event._store import in_batches
 
 INTERVAL = 0.01
-"""The minimum number of seconds between batches, like `linger.ms` in a Kafka producer. Without it,
-1000 calls per second would become 300 entries and slow down locks and config, which share the log.
+"""The minimum number of seconds between batches, like `linger.ms` in a Kafka producer.
+
+Without it, 1,000 calls per second would produce about 300 Raft log entries per second and slow down
+locks and configuration, which share that log.
 """
 
 TIMEOUT = 5.0
@@ -41,7 +44,7 @@ class _PendingPublish(msgspec.Struct, eq=False):
 
 
 class EventPublisher:
-    """Commits this node's events to the Raft log. It is the target of an `UpdateCombiner`."""
+    """Commits this node's events to the Raft log, using an `UpdateCombiner` to batch them."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -67,7 +70,7 @@ class EventPublisher:
 
         self._callers += 1
         try:
-            if self._callers == 1:  # There is nothing to batch with, so don't linger.
+            if self._callers == 1:  # No other calls are in progress, so commit without lingering.
                 await self._commit([request], self._clock.now() + timeout)
             else:
                 await self._waiting.update("", self, add, timeout)
@@ -93,7 +96,7 @@ class EventPublisher:
         """Pause or resume publishing throughout the cluster."""
         await self._kernel.log.execute(EventMachine, PausePublishing(is_paused), timeout=TIMEOUT)
 
-    # The interface that the combiner calls.
+    # The interface required by `UpdateCombiner`.
 
     async def read(self, deadline: float) -> list[_PendingPublish]:
         return []

@@ -1,4 +1,4 @@
-"""Durable events, in the form that applications see and the form that the log stores."""
+"""The application-facing and stored representations of a durable event."""
 
 from typing import Annotated, Any, Generic, TypeVar
 
@@ -18,7 +18,7 @@ PARTITIONS = 64
 
 # Metadata keys of dead letters, and of the events that `Events.retry` republishes.
 FAILED_GROUP = "microos.group"
-"""The group that failed to handle the event, and the only one that receives it again."""
+"""The group that failed to handle the event. A retry is delivered only to this group."""
 
 FAILED_REASON = "microos.reason"
 FAILED_ATTEMPTS = "microos.attempts"
@@ -29,7 +29,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
 
 class Event(msgspec.Struct, Generic[T], frozen=True):
-    """A durable event: its value, along with what the log records about it.
+    """A durable event, consisting of a value and the attributes stored with it.
 
     Searches and subscriptions return events, and a durable handler receives one if it declares a
     second parameter of this type.
@@ -49,9 +49,10 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     key: str
     """The partition key, or an empty string. Events with the same key are handled in order."""
     id: str
-    """The ID that the publisher chose, or else one derived from `position`. Use it to detect
-    redeliveries. It is unique within the topic, except that a retried dead letter keeps the ID of
-    the original event.
+    """The ID that the publisher supplied, or else an ID derived from `position`.
+
+    Use it to detect redeliveries. It is unique within the topic, except that a retried dead letter
+    keeps the ID of the original event.
     """
     time: float
     """When the event was published, in Unix time according to the publisher's clock."""
@@ -79,10 +80,10 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: _Text
     """Empty if the publisher didn't supply one, in which case the position serves as the ID."""
     time: Annotated[int, msgspec.Meta(ge=0, lt=1 << 57)]
-    """Unix time in microseconds. The bound is before the year 10000, so it is a valid date."""
+    """Unix time in microseconds, capped below the year 10000 so that it is always a valid date."""
     origin: _Text
     data: Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_MAX)]
-    """The value as MessagePack or, if there is a content type, the publisher's own bytes."""
+    """The value encoded as MessagePack, or the publisher's raw bytes if `content_type` is set."""
     content_type: _Text = ""
     metadata: Annotated[
         dict[_Text, _Text], msgspec.Meta(max_length=limits.EVENT_METADATA_PAIRS)

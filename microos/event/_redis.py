@@ -80,18 +80,19 @@ if oldest then
 end
 return {positions, repeated}
 """
-"""A script that appends the records whose IDs are new. A record without an ID passes the stream's
-key in place of its own.
+"""A Lua script that appends records to the stream, skipping those with duplicate IDs.
 
-Each entry stores a running byte count, so the size of the stream is a simple difference.
+For a record without an ID, the caller passes the stream's key in place of a deduplication key. Each
+entry stores a running byte count, so the stream's size can be computed by subtraction.
 """
 
 READ_COUNT = 100
-"""The number of events per `XRANGE`, which matches the size of a node in a Redis stream."""
+"""The number of events per `XRANGE`, which matches the default size of a Redis stream node."""
 
 CLOCK_SKEW_MAX = 3600.0
-"""Seconds by which a publisher's clock may be ahead of the Redis server's. A search by time starts
-this much earlier.
+"""The maximum number of seconds by which a publisher's clock may be ahead of the Redis server's.
+
+A search by timestamp starts this much earlier to allow for the skew.
 """
 
 TIMEOUT = 5.0
@@ -101,7 +102,7 @@ XREAD_BLOCK_MS = 1000
 """Milliseconds that one `XREAD` blocks waiting for an event."""
 
 THREADS = 32
-"""The maximum number of concurrent requests from this node. Further requests queue."""
+"""The maximum number of concurrent Redis requests from this node. Further requests are queued."""
 
 
 class _RedisPublish(msgspec.Struct, eq=False):
@@ -197,7 +198,8 @@ class RedisLog:
 
     def _publish(self, requests: Sequence[_RedisPublish]) -> None:
         pool = self._client.connection_pool
-        # This connects if necessary, so after any later error the requests may have been sent.
+        # `get_connection` connects if necessary. After this point, an error may mean that the
+        # requests were sent.
         connection = pool.get_connection()
         left = deque(requests)
         try:
@@ -240,7 +242,7 @@ class RedisLog:
         with self._clock.timeout_at(self._clock.now() + timeout):
             return await self._run(partial(self._set_retention, command))
         raise UncertainError(
-            f"event.backend: no response within {timeout:g} s; set the values again"
+            f"event.backend: no response within {timeout:g} s; retry the retention change"
         )
 
     def _set_retention(self, command: SetRetention) -> Retention:
@@ -310,7 +312,7 @@ class RedisLog:
         return EventPage(tuple(found), self._newest)
 
     async def _load(self, first: int, last: int, *, reverse: bool = False) -> EventChunk:
-        """Return the first page of events between two positions, or the last with `reverse`."""
+        """Load the first page of events in a position range, or the last page with `reverse`."""
         chunk = await self._run(partial(self._read, _entry_id(first), _entry_id(last), reverse))
         if len(chunk):
             self._newest = max(self._newest, chunk.bounds[1])
@@ -326,13 +328,14 @@ class RedisLog:
         for entry, fields in entries:
             position, data = _position(entry), fields[b"record"]
             record = decode_record(data)
-            # The low bits of a position are usually 0, so hash it to spread over the partitions.
+            # The low bits of a position are usually 0, so hash it to spread keyless events across
+            # the partitions.
             key = key_hash(record.key or f"{position:x}", position)
             chunk.add(record.topic, StoredEvent(position, key, data))
         return chunk
 
     async def _wait(self, after: int, until: float) -> None:
-        """Wait up to about a second for an event after a position."""
+        """Wait up to about a second for an event to be appended after position `after`."""
         if not self._is_waiting:
             self._is_waiting = True
             self._kernel.tasks.spawn(partial(self._wait_for_all, after))
@@ -345,7 +348,7 @@ class RedisLog:
         try:
             await self._run(partial(self._client.xread, streams, count=1, block=XREAD_BLOCK_MS))
         except MicroosError:
-            pass  # Each reader gets the error from its own next request.
+            pass  # Each reader will encounter the error on its own next request.
         finally:
             self._is_waiting = False
             self._changed.set()

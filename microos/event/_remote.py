@@ -1,4 +1,4 @@
-"""The event store of a node without a log, which publishes and reads through a member."""
+"""An event store for nodes without a local log, which publish and read through a cluster member."""
 
 from __future__ import annotations
 
@@ -70,12 +70,14 @@ class RemoteLog:
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         flags = LONG_POLL if request.wait else 0
-        # The followed member has everything that this node has already published or read.
+        # Prefer the member that this node follows, which is guaranteed to have every event that
+        # this node has published or read.
         member = self._kernel.log.followed
         while True:
             try:
                 member = member or self._choose()
-                # A long poll can't tell a quiet topic from a broken link, but the state feed can.
+                # A long poll can't distinguish an idle topic from a broken connection, so abort it
+                # if the state feed fails over to another member.
                 with self._kernel.log.until_following_another(member):
                     reply = await self._kernel.calls.attempt(
                         member, READ, encode(request), deadline, flags=flags

@@ -5,12 +5,12 @@
     stopping node   ── which chunks do you hold? ─▶ the remaining nodes
                     ◀─ their requests for chunks ─  until they hold all of its events
 
-Chunks are only ever pulled, so readiness and handover share one transfer mechanism. A chunk that no
-live node holds is reported and stops blocking readiness, but the node keeps looking for it, because
-its holder may return.
+Chunks are always pulled, never pushed, so startup and handover share one transfer mechanism. If no
+live node stores a chunk, the chunk is reported as unavailable and no longer blocks readiness. The
+node keeps looking for it, because a replica may come back online.
 
-A node counts as a holder only if its own response says that it isn't stopping. Of two nodes that
-stop together, at least one therefore hands over to a third.
+A node counts as a replica only if it reports that it isn't shutting down. When two nodes shut down
+concurrently, at least one of them therefore hands its chunks over to a third node.
 """
 
 from bisect import bisect_left
@@ -55,30 +55,30 @@ INVENTORY_TIMEOUT = 2.0
 CONCURRENT_FETCHES = 4
 
 FETCH_BACKOFF = Backoff(0.25, CHUNK_TIMEOUT)
-"""The backoff after a round that fetched nothing."""
+"""The backoff to apply after a round in which no chunks were fetched."""
 
 UNAVAILABLE_BACKOFF = Backoff(FETCH_BACKOFF.initial, 300.0)
 """Replaces `FETCH_BACKOFF` once chunks have been reported as unavailable."""
 
 POLL_INTERVAL = 0.05
-"""Seconds between a stopping node's requests for `ChunkInventory`."""
+"""Seconds between inventory requests while a stopping node hands over its chunks."""
 
 REPLICAS = 3
 """A stopping node waits for this many other replicas of each chunk, if enough nodes remain."""
 
 UNREACHABLE_AFTER = 60.0
-"""Seconds without progress after which a live but unresponsive node no longer delays readiness."""
+"""Seconds without progress after which an unresponsive peer no longer blocks readiness."""
 
 
 class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
-    """A node's report of which events it holds."""
+    """A node's report of which event chunks it stores."""
 
     last: int
-    """The position of its newest event."""
+    """The position of the node's newest event."""
     lacking: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX + 1)]
-    """The first position of each closed chunk that it has no replica of, in order."""
+    """The start positions of the closed chunks that the node is missing, in ascending order."""
     declined: int
-    """The node has no room in memory for the chunks that start at or before this position."""
+    """The node declines chunks that start at or before this position, for lack of memory."""
     is_stopping: bool
     progress: tuple[int, int]
     """See `kernel.log.progress`."""
@@ -90,7 +90,7 @@ class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventsUnavailable(msgspec.Struct, frozen=True):
-    """Some retained events are on no reachable node, so this node continues without them."""
+    """No reachable node stores some of the retained events, so this node proceeds without them."""
 
     _logged_as = ("warning", "events_unavailable")
 
@@ -98,7 +98,7 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
     size: int
     """The total size of the chunks in bytes."""
     advice: str = (
-        "no reachable node holds these retained events; restart the nodes that had them with "
+        "no reachable node holds these retained events; restart the nodes that stored them with "
         "their data directories, or restore a backup"
     )
 
@@ -108,7 +108,7 @@ _decode_name: Decoder[str] = Decoder(str)
 
 
 class ChunkReplication:
-    """Fetches the chunks that this node lacks, and serves those that it holds."""
+    """Fetches missing chunks from other nodes, and serves local chunks to them."""
 
     def __init__(self, kernel: Kernel, machine: EventMachine, store: ChunkStore) -> None:
         self._kernel = kernel
@@ -124,10 +124,10 @@ class ChunkReplication:
         self._handover_end: int | None = None
         """The last position that this node must hand over; None until it is stopping."""
         self._recipients: dict[NodeId, ChunkInventory] = {}
-        """The latest response of each node that was asked to take over."""
+        """The latest inventory reported by each handover recipient."""
         self._unresponsive: set[NodeId] = set()
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
-        """The furthest `ChunkInventory.progress` of each recipient while it lagged this node."""
+        """The highest `ChunkInventory.progress` that each recipient reported while catching up."""
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
@@ -162,7 +162,7 @@ class ChunkReplication:
         return [closed for closed in self._store.assigned() if not self._store.holds(closed)]
 
     def _why_not_ready(self) -> str:
-        """Return what this node still has to fetch, or an empty string."""
+        """Describe the missing chunks that block readiness, or return an empty string."""
         count = sum(closed.file not in self._unavailable for closed in self._missing())
         if not count:
             return ""
@@ -170,7 +170,8 @@ class ChunkReplication:
         return f"{count} chunks of retained events are missing on this node; {advice}"
 
     async def _run(self) -> None:
-        with suppress(StorageError):  # The files then count as missing, and are fetched again.
+        # On failure, the files are treated as missing and fetched again.
+        with suppress(StorageError):
             await self._store.open()
         while True:
             await self._wakeup.wait()
@@ -181,7 +182,8 @@ class ChunkReplication:
         retries, stalled_since = 0, inf
         while True:
             self._wakeup = trio.Event()
-            # A received snapshot replaces the log from which unsaved chunks could be restored.
+            # Save chunks first, because a snapshot from the leader replaces the Raft log entries
+            # from which they could otherwise be rebuilt.
             with suppress(StorageError):
                 await self._store.flush()
             missing = self._missing()
@@ -199,7 +201,8 @@ class ChunkReplication:
                 for closed in missing
                 for each in inventories.values()
             )
-            # A single round is inconclusive, because a chunk can move between two responses.
+            # A single round is inconclusive, because a chunk may move from one node to another
+            # between their responses.
             if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
                 self._give_up(missing)
             # Until the node has joined, its list of peers is incomplete.
@@ -251,7 +254,8 @@ class ChunkReplication:
                 node_id = self._random.choice(nodes)
                 data = await self._fetch_from(node_id, closed)
                 if data is None:
-                    sources.pop(node_id, None)  # Otherwise every chunk would wait for its timeout.
+                    # Skip this node from now on, to avoid one timeout per chunk.
+                    sources.pop(node_id, None)
                     continue
                 try:
                     await self._store.add(closed, data)
@@ -296,10 +300,10 @@ class ChunkReplication:
             self._handover_end = self._machine.last
 
     def _backlog(self) -> HandoverBacklog | None:
-        """Return the closed chunks that too few remaining nodes hold.
+        """Return the backlog of closed chunks that are under-replicated on the remaining nodes.
 
-        The open chunk is part of the Raft state, which `_cluster/shutdown/vote_handover.py` takes
-        care of.
+        The open chunk is part of the Raft state, so its handover is left to
+        `_cluster/shutdown/vote_handover.py`.
         """
         held = [closed for closed in self._machine.closed if self._store.holds(closed)]
         staying = {
@@ -344,7 +348,7 @@ class ChunkReplication:
         )
 
     def _unclaimed(self, held: Sequence[ClosedChunk]) -> HandoverBacklog | None:
-        """Report the application's events if they are about to be lost with the last nodes."""
+        """Report the application events that would be lost when the last nodes shut down."""
         chunks: list[EventChunk | ClosedChunk] = [*held, self._machine.open]
         count = len({t for chunk in chunks for t in chunk.topics if not t.startswith("microos.")})
         if not count or self._kernel.log.is_durable():
@@ -361,7 +365,7 @@ class ChunkReplication:
         )
 
     async def _poll_recipients(self) -> None:
-        """Keep track of what the remaining nodes hold, until this node exits."""
+        """Poll the remaining nodes for their chunk inventories until this node exits."""
         while self._kernel.log.is_local:
             nodes = [
                 member.node_id

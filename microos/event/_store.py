@@ -22,7 +22,7 @@ from microos.event._record import StoredEvent
 T = TypeVar("T")
 
 READ = "microos.event.read"
-"""The endpoint on which members respond to a `ReadEventsRequest` with an `EventPage`."""
+"""The RPC endpoint that accepts a `ReadEventsRequest` and returns an `EventPage`."""
 
 READ_WAIT = 30.0
 """The maximum number of seconds that one long poll waits for events."""
@@ -39,7 +39,7 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An `EventStore.read` or `EventStore.search` on behalf of a node without a log."""
+    """A request to run `EventStore.read` or `search` for a node that has no local event log."""
 
     event_filter: EventFilter
     after: int | None = None
@@ -63,7 +63,7 @@ class EventStore(Protocol):
         """
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
-        """Update the retention policy and return the result."""
+        """Update the retention policy, and return the policy now in effect."""
 
     async def end(self) -> int:
         """Return the position of the newest event."""

@@ -4,20 +4,23 @@
     `_store.py`          events                 ├─▶ `_consumer.py` ─▶ handler
     offset commits      ◀── every 0.1 s ───────┘
 
-Like a lock, group membership is tied to a session. If the session is lost, the handlers are
-cancelled, because their events may already have gone to another consumer, and the node rejoins.
+Like a lock, group membership is tied to a session. If the session is lost, the node cancels its
+handlers, because their events may already have been reassigned to another consumer, and then
+rejoins the group.
 
-A partition is released only once its handlers have really ended, threads included. A stopping
-node lets them finish within its grace period (`_cluster/shutdown/leases.py`). From then on,
-their failures don't count as attempts, because the shutdown itself may be the cause.
+A partition is released only after all of its handlers have exited, including those running in
+threads. A stopping node lets them finish within its grace period (`_cluster/shutdown/leases.py`).
+Handler failures during shutdown don't count as attempts, because the shutdown itself may have
+caused them.
 
-A consumer stays out of its group while the authorization policy denies it one of the group's
-topics. With wildcard patterns, it skips the individual events that it isn't allowed to read.
+A consumer doesn't join its group while the authorization policy denies it access to any of the
+group's topics. If it subscribes with wildcards, it instead skips the individual events that it
+isn't allowed to read.
 
-A live session doesn't prove that its node can still read events: a full or hanging disk stops the
-node from applying the log, but not from renewing leases. The node therefore probes the log and the
-store. While that fails, its consumers leave their groups through the leader, which doesn't involve
-the local disk.
+A live session doesn't prove that a node can still read events: a full or unresponsive disk prevents
+the node from applying the Raft log, but not from renewing leases. The node therefore periodically
+probes both the Raft log and the event store. If a probe fails, the consumers leave their groups by
+sending their commands directly to the leader, bypassing the local disk.
 """
 
 from __future__ import annotations
@@ -77,16 +80,16 @@ from microos.raft.composite import MachineRestored
 from microos.rpc.messages import JSON
 
 COMMIT_INTERVAL = 0.1
-"""The minimum number of seconds between offset commits, unless one is urgent.
+"""The minimum number of seconds between offset commits, unless a commit is urgent.
 
-Events that were handled within this window before a crash are redelivered.
+After a crash, the events that were handled since the last commit are redelivered.
 """
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
 
 UNAVAILABLE_EVENTS_TIMEOUT = 60.0
-"""Seconds that a consumer waits for events that no node can supply, before it skips them."""
+"""Seconds that a consumer waits for unavailable events before skipping them."""
 
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
@@ -95,11 +98,11 @@ PROBE_INTERVAL = 5.0
 """Seconds between checks that this node can read new events."""
 
 PROBE_TIMEOUT = 5.0
-"""A node that can't read the newest events within this many seconds gives up its partitions."""
+"""Seconds allowed for reading the newest events before this node releases its partitions."""
 
 
 class ConsumersStalled(msgspec.Struct, frozen=True):
-    """This node can't read new events, so its consumers leave their groups until it can."""
+    """This node can't read new events, so its consumers leave their groups until it recovers."""
 
     _logged_as = ("warning", "consumers_stalled")
 
@@ -129,11 +132,11 @@ class GroupCreated(msgspec.Struct, frozen=True):
 
     group: str
     backlog: int
-    """The group's initial lag: how many retained events it has to handle before new ones."""
+    """The group's initial lag: the number of retained events that it has yet to handle."""
 
 
 class ConsumerGroups:
-    """Ties the cluster's consumer groups to the consumers that run on this node.
+    """Manages this node's consumers and its replica of the consumer group state.
 
     Args:
         name: The name of this node.
@@ -182,7 +185,7 @@ class ConsumerGroups:
         ]
 
     async def _watch(self) -> None:
-        """Keep this node's consumers out of their groups while it can't read new events."""
+        """Suspend this node's consumers whenever it is unable to read new events."""
         clock, observe = self.kernel.runtime.clock, self.kernel.runtime.observe
         while True:
             await clock.sleep_until(next_second(clock.now() + PROBE_INTERVAL - 1))
@@ -199,9 +202,10 @@ class ConsumerGroups:
                 consumer.resume()
 
     async def _probe(self) -> str:
-        """Return an empty string once this node can read the newest events, or else why it can't.
+        """Check that this node can read the newest events.
 
-        A failed probe always takes `PROBE_TIMEOUT`.
+        Return an empty string on success. Otherwise, keep retrying for `PROBE_TIMEOUT` seconds and
+        then return the reason for the failure.
         """
         clock = self.kernel.runtime.clock
         reason = ""
@@ -243,7 +247,8 @@ class ConsumerGroups:
         for consumer in self.consumers:
             other = consumer.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
-                # Each event goes to only one of them, and the wrong one would skip it.
+                # Each event is delivered to only one handler in the group, so it would be lost if
+                # that handler didn't subscribe to its topic.
                 raise ValueError(
                     f"{declared.name} and {other.name} are both in group {declared.group!r} but "
                     "have different topics; choose another group for one of them, or declare one "
@@ -276,29 +281,33 @@ class GroupConsumer:
         self._is_assigned = False
         """Whether the core's partitions are up to date with the replicated assignment."""
         self._progressed = trio.lowlevel.ParkingLot()
-        """Where the commit task waits for progress."""
+        """The commit task parks here until there is progress to commit."""
         self._is_urgent = trio.lowlevel.ParkingLot()
-        """Where the commit task waits out `COMMIT_INTERVAL`, unless a commit becomes urgent."""
+        """The commit task parks here for `COMMIT_INTERVAL`, or until a commit becomes urgent."""
         self._has_room = trio.Event()
         self._reading = trio.CancelScope()
         self._reads_from: NodeId | None = None
         """The member that this node was following when the current read started."""
         self._queued: set[int] = set()
-        """The positions of deliveries that haven't reached the handler, for example because they
-        are waiting for a thread. The application's thread removes them.
+        """The positions of deliveries that haven't reached the handler yet.
+
+        A delivery may be waiting for a worker thread, for example. The application's thread removes
+        each position when its handler starts.
         """
         self.core: ConsumerCore | None = None
-        """The core, or None unless this consumer is in its group or joining it."""
+        """The consumer core, or None if this consumer is neither in its group nor joining it."""
         self._can_read = True
         self._has_stalled = False
-        """Whether the current membership must end because this node couldn't read new events. This
-        is final, because the local state may not reflect the partitions that it has released.
+        """Whether this consumer must leave its group because the node couldn't read new events.
+
+        The consumer leaves even if the node recovers first, because the local state may not reflect
+        the partitions that it has already released.
         """
         self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}
         """The attempts in progress, by event position."""
         self.has_joined = trio.Event()
-        """Set once the consumer has joined, or once its rejection has been logged."""
+        """Set once the consumer has joined its group, or has been rejected and logged the error."""
 
     def notify(self) -> None:
         """Wake the consumer to recheck its assignment and its pending events."""
@@ -306,7 +315,7 @@ class GroupConsumer:
         self._changed.set()
 
     def stall(self) -> None:
-        """Leave the group once the running handlers have ended, and stay out until `resume`."""
+        """Leave the group once the running handlers finish, and don't rejoin until `resume`."""
         self._can_read, self._has_stalled = False, True
         self.notify()
 
@@ -314,10 +323,11 @@ class GroupConsumer:
         """Record that this node can read the newest events."""
         self._can_read = True
         if self._reads_from != self._kernel.log.followed:
-            self._reading.cancel()  # It may be waiting on a member that no longer gets events.
+            # The read may be blocked on a member that no longer receives events.
+            self._reading.cancel()
 
     async def run(self) -> None:
-        """Keep this consumer in its group, rejoining as needed, until the node stops."""
+        """Maintain this consumer's group membership, rejoining as needed, until shutdown."""
         rejection = ""
         self._leases.expect_release(self)
         while not self._leases.stopping.is_reached:
@@ -329,7 +339,7 @@ class GroupConsumer:
                     await self._consume(session)
             except MicroosError as error:
                 if not isinstance(error, UnavailableError) and str(error) != rejection:
-                    rejection = str(error)  # Log it once, not every second.
+                    rejection = str(error)  # Log each rejection once, not on every retry.
                     self._report_failure("", rejection)
                     self.has_joined.set()
                 with self._leases.stopping.cancels():
@@ -337,9 +347,10 @@ class GroupConsumer:
         self._leases.settle(self)
 
     def stop(self) -> None:
-        """Start no more handlers, and release each partition as soon as it is idle."""
+        """Stop starting handlers, and release each partition as soon as it is idle."""
         for position, scope in self._attempts.items():
-            # `remove` is atomic, so either this or the handler's `on_start` fails.
+            # The handler's `on_start` removes the same position. `remove` is atomic, so only one
+            # side wins the race.
             with suppress(KeyError):
                 self._queued.remove(position)
                 scope.cancel()
@@ -392,13 +403,13 @@ class GroupConsumer:
         group = self._groups.machine.groups.get(name)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
-            return  # The session has ended, or this node has stalled and is leaving again.
+            return  # The session has ended, or this node stalled and is leaving the group.
         self._filter = group.event_filter()
         if is_new and group.consumers[0][0] == consumer:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
-        """Count and log a new group's events between two positions."""
+        """Log a new group's backlog by counting its events between two positions."""
         backlog = 0
         while after < end:
             try:
@@ -427,9 +438,11 @@ class GroupConsumer:
         """Start a task for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
-        # A process that was suspended may get here before its cancellation is delivered.
+        # Check the session, because a process that was suspended can reach this point before its
+        # cancellation is delivered.
         for item in [] if session.lost else core.take(self._clock.now()):
-            # Use an empty context, because the previous handler's task may be starting this one.
+            # Start from an empty context, so that the new task doesn't inherit the previous
+            # handler's context variables.
             Context().run(nursery.start_soon, self._process, core, session, nursery, item)
         if core.waits_for_read:
             self._reading.cancel()
@@ -440,7 +453,7 @@ class GroupConsumer:
 
     @property
     def _must_leave(self) -> bool:
-        """Whether the node is stopping, has stalled or is no longer authorized for the topics."""
+        """Whether the node is stopping, is stalled or has lost access to the group's topics."""
         try:
             require_read(self._kernel.access, self.declared.patterns)
         except UnauthorizedError:
@@ -448,7 +461,7 @@ class GroupConsumer:
         return self._leases.stopping.is_reached or self._has_stalled
 
     async def _submit(self, session: NodeSession, command: Command) -> None:
-        """Commit a command, retrying until its outcome is known. Raise only if it is rejected."""
+        """Commit a command, retrying until it is either applied or rejected."""
         while True:
             try:
                 data = await self._kernel.log.submit(
@@ -470,7 +483,7 @@ class GroupConsumer:
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)
         end = None
-        # This task also releases partitions, so a store that hangs must not block it.
+        # This task also releases partitions, so an unresponsive event store must not block it.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
             end = await self._store.end() if in_doubt else 0
         if end is None:
@@ -518,7 +531,7 @@ class GroupConsumer:
                 await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
 
     async def _commit_offsets(self, core: ConsumerCore, session: NodeSession) -> None:
-        """Commit offsets periodically, or immediately if something is waiting for them."""
+        """Commit offsets periodically, or immediately when a commit is urgent."""
         number = 0
         while True:
             while not core.has_progress:
@@ -537,7 +550,8 @@ class GroupConsumer:
             core.committed()
             self.notify()
             for each in self._groups.consumers:
-                each._progressed.unpark_all()  # It may have been waiting for its turn to isolate.
+                # Other consumers may be waiting for their turn to run a suspect in isolation.
+                each._progressed.unpark_all()
 
     # Handling.
 
@@ -553,7 +567,8 @@ class GroupConsumer:
                 core.handled(item.stored)
             else:
                 core.failed(item.stored, item.reason, self._clock.now(), permanent=True)
-        elif session.lost or self._leases.stopping.is_reached:  # This changed after the spawn.
+        # The session ended or shutdown began after this task was spawned.
+        elif session.lost or self._leases.stopping.is_reached:
             core.not_started(item.stored, self._clock.now())
         else:
             error = await self._attempt(item, session)
@@ -570,11 +585,11 @@ class GroupConsumer:
                 )
                 now = self._clock.now()
                 core.failed(item.stored, str(error), now, permanent=is_wrong_type)
-                self._changed.set()  # There may be a new deadline.
+                self._changed.set()  # The redelivery deadline may have changed.
         self._dispatch(core, session, nursery)
 
     async def _attempt(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
-        """Like `_handle`, but after a failure also wait until the handler has really ended."""
+        """Run `_handle` and, if it fails, wait until the handler has fully exited."""
         position, activity = delivery.stored.position, Activity()
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
         try:
@@ -584,10 +599,12 @@ class GroupConsumer:
             if self._attempts[position].cancelled_caught:
                 error = UnavailableError("the node stopped before the handler started")
             if error is not None:
-                # Neither the next attempt nor the next owner may overlap with this attempt.
+                # The handler must not overlap with a retry, whether on this node or on the
+                # partition's next owner.
                 await activity.wait_ended()
                 if activity.was_interrupted:
-                    # The application is probably exiting, in which case this isn't a failure.
+                    # The application is probably exiting. Wait for the shutdown to begin, so that
+                    # the interruption doesn't count as a failed attempt.
                     until = self._clock.now() + self._kernel.settings.shutdown.grace_period
                     with self._leases.stopping.cancels():
                         await self._clock.sleep_until(until)
@@ -597,13 +614,13 @@ class GroupConsumer:
             del self._attempts[position]
 
     async def _handle(self, delivery: EventDelivery) -> MicroosError | None:
-        """Run the handler. Return None on success, or else the error."""
+        """Run the handler, and return its error, or None if it succeeded."""
         stored, name, subscriber = delivery.stored, self.declared.name, self._subscriber
         record = decode_record(stored.record)
         if not record.topic.endswith(DEAD_LETTER_SUFFIX) and (
             record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
         ):
-            return None  # This is another group's retried dead letter.
+            return None  # This retried dead letter is addressed to another group.
         access = self._kernel.access
         if access.guards_data and not access.allows("event.read", record.topic):
             return None
@@ -629,19 +646,19 @@ class GroupConsumer:
             if stored.position in self._queued:
                 raise UnavailableError(
                     f"{name} could not start within its timeout (this doesn't count as an "
-                    "attempt); check for a blocked event loop, or raise rpc.threads"
+                    "attempt); check for a blocked event loop, or increase rpc.threads"
                 )
             raise UnavailableError(
                 f"{name} timed out and was cancelled; pass a longer timeout to `Service.on`"
             )
         except MicroosError as error:
-            # The handler's traceback is logged separately, and doesn't identify the event.
+            # Log the event ID here, because the separately logged traceback doesn't include it.
             id = effective_id(record, stored.position)
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
             return error
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
-        """Publish a dead letter. Return False if that has to be left to the next owner."""
+        """Publish a dead letter, or return False if the partition's next owner must do so."""
         record = decode_record(letter.stored.record)
         id = effective_id(record, letter.stored.position)
         self._report_failure(
@@ -682,7 +699,9 @@ def _arguments(
     """
     is_json = has_json(record)
     try:
-        if is_json:  # Decoding depends on the handler's type: bytes are base64, for example.
+        # Leave JSON undecoded, because decoding depends on the handler's parameter type. For
+        # example, `bytes` are base64-encoded.
+        if is_json:
             value = msgspec.json.decode(record.data, type=msgspec.Raw)
         else:
             value = msgspec.Raw(packed_value(record, subscriber.value_type))

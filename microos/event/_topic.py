@@ -20,14 +20,14 @@ from microos._base.arguments import require_str
 from microos._security.access import Authorizer
 
 PLATFORM_PREFIX = "microos."
-"""The prefix of platform topics, on which only microos itself publishes."""
+"""The prefix of platform topics, which are reserved for events published by microos itself."""
 
 DEAD_LETTER_SUFFIX = ".dlq"
 """Appended to a topic to form the name of its dead letter topic."""
 
 
 ATTEMPTS = 20
-"""The default of `Service.on(attempts=...)`. With backoff, these attempts span 14 minutes."""
+"""The default for `Service.on(attempts=...)`. With backoff, 20 attempts take about 14 minutes."""
 
 StartPosition = Literal["earliest", "latest"]
 """Where a new consumer group starts: at the oldest retained event, or after the newest one."""
@@ -55,14 +55,14 @@ def check_topic(topic: str) -> None:
     """
     _check(topic, "a topic")
     if "*" in topic:
-        raise ValueError(f"{topic!r} is not a topic: only subscriptions may have wildcards")
+        raise ValueError(f"{topic!r} is not a topic: wildcards are only allowed in subscriptions")
 
 
 def check_publishable(topic: str) -> None:
-    """Validate a topic that the application wants to publish to.
+    """Validate that an application may use `topic` for publishing.
 
     Raises:
-        TypeError, ValueError: As for `check_topic`, or if it is a platform topic.
+        TypeError, ValueError: As for `check_topic`, or if `topic` is a platform topic.
     """
     check_topic(topic)
     if topic.startswith(PLATFORM_PREFIX):
@@ -77,8 +77,8 @@ def check_patterns(patterns: Sequence[str]) -> None:
 
     Raises:
         TypeError: If a pattern is not a string.
-        ValueError: If there are no patterns or too many, or if one is too long, has an empty
-            segment or has a wildcard inside a segment.
+        ValueError: If the number of patterns is out of range, or if a pattern is too long or
+            contains an empty segment or a partial wildcard.
     """
     if not 0 < len(patterns) <= limits.TOPIC_PATTERNS:
         raise ValueError(
@@ -88,7 +88,7 @@ def check_patterns(patterns: Sequence[str]) -> None:
     for pattern in patterns:
         _check(pattern, "a topic")
         if pattern.rpartition(".")[2] in ("#", ">"):
-            raise ValueError(f"{pattern!r}: use `**` to match all subtopics")
+            raise ValueError(f"invalid pattern {pattern!r}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
             raise ValueError(
                 f"{pattern!r}: a wildcard must be a whole segment, as in `order.*` or `order.**`"
@@ -96,9 +96,9 @@ def check_patterns(patterns: Sequence[str]) -> None:
 
 
 def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
-    """Raise `UnauthorizedError` unless the caller may read all of the literal topics.
+    """Raise `UnauthorizedError` unless the caller may read every non-wildcard topic.
 
-    Wildcard patterns aren't checked here, because their events are filtered one by one.
+    Wildcard patterns aren't checked here, because each matching event is authorized individually.
     """
     for pattern in patterns:
         if "*" not in pattern:

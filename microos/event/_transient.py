@@ -1,13 +1,13 @@
-"""Transient pub/sub: messages go directly to the nodes that subscribe to their topic.
+"""Transient pub/sub, which sends messages directly to the nodes that subscribe to their topic.
 
     publish ─▶ subscriptions in the member records ─▶ per-node outbox ─▶ call ─▶ handlers
                one per group, chosen at random
 
 Batching works like Nagle's algorithm. A message is sent immediately if its destination has
-acknowledged all earlier ones, and otherwise together with those that queue up in the meantime.
+acknowledged all earlier messages. Otherwise, it is buffered and sent in the next batch.
 
-A subscriber drops messages that the policy doesn't allow the sending service to publish, so it
-doesn't depend on the sender having checked. The link identifies that service.
+Authorization is also enforced by the receiver, which identifies the sending service from the
+connection and drops any message that the service isn't allowed to publish.
 
 Delivery is at most once: a message is lost if its subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
@@ -65,18 +65,19 @@ TIMEOUT = 5.0
 """Seconds to wait for a message to be acknowledged."""
 
 IN_FLIGHT_MAX = 512
-"""Publishers get backpressure while a node has this many unacknowledged messages."""
+"""The number of unacknowledged messages to one node at which backpressure applies to publishers."""
 
 BATCH_SIZE = 128
 BATCH_BYTES = 64 * limits.KIB
-"""A batch that reaches either size is sent without waiting for the previous acknowledgement."""
+"""A batch that reaches either limit is sent without waiting for the previous acknowledgment."""
 
 YIELD_EVERY = 64
 """The number of messages after which a publisher yields to the application's other tasks."""
 
 WAIT_MAX = 0.05
-"""The maximum number of seconds that backpressure blocks a publisher. After that, no publisher
-waits for the node until it responds again.
+"""The maximum number of seconds that backpressure blocks a publisher.
+
+After a timeout, publishers stop waiting for that destination until it responds again.
 """
 
 
@@ -124,11 +125,11 @@ class MessageSubscriber(NamedTuple):
     handler: Handler
     takes_topic: bool
     takes_event: bool
-    """Whether its second parameter is an `Event`."""
+    """Whether the handler's second parameter is an `Event`."""
     timeout: float
     """Seconds after which the handler is cancelled."""
     value_type: Any
-    """The type of its first parameter."""
+    """The type of the handler's first parameter."""
 
 
 class _SubscriptionTarget(NamedTuple):
@@ -141,7 +142,7 @@ class _SubscriptionTarget(NamedTuple):
 
 
 _Waiting = tuple[MessageEnvelope, Sequence[_SubscriptionTarget]]
-"""A message, and the other subscribers in its group that it can fail over to."""
+"""A queued message, paired with the other subscribers in the group to fail over to."""
 
 NO_TARGETS: Sequence[_SubscriptionTarget] = ()
 
@@ -159,7 +160,7 @@ class _MessageOutbox(msgspec.Struct, eq=False):
     calls: int = 0
     """The number of calls in flight."""
     is_slow: bool = False
-    """Whether a publisher timed out on backpressure, which is then off until the node responds."""
+    """Whether backpressure has timed out, which suspends it until the node responds again."""
 
 
 _decode: Decoder[list[MessageEnvelope]] = Decoder(
@@ -194,9 +195,7 @@ class MessageBus:
         self._overloaded: dict[str, None] = {}
         """The subscribers that are shedding load, so that each episode is logged only once."""
         self._targets: dict[str, tuple[tuple[_SubscriptionTarget, ...], ...]] = {}
-        """A cache of the targets of each topic, with one tuple per group or ungrouped
-        subscriber.
-        """
+        """The cached targets of each topic, with one tuple per group or ungrouped subscriber."""
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
@@ -207,7 +206,7 @@ class MessageBus:
             "topic",
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        # Registered after discovery, which must process membership changes first.
+        # Discovery must process membership changes first, so this callback is registered later.
         kernel.members.on_change(self._targets.clear)
         self.access.on_change.append(self._check_readers)
 
@@ -258,7 +257,7 @@ class MessageBus:
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
     def forward_event(self, topic: str, value: bytes, span: bytes) -> None:
-        """Forward a durable event to transient subscribers, dropping it rather than waiting."""
+        """Forward a durable event to transient subscribers, skipping any that are backlogged."""
         for targets in self._find_targets(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
             if available:
@@ -272,14 +271,14 @@ class MessageBus:
         return outbox is None or outbox.count < IN_FLIGHT_MAX
 
     def _find_targets(self, topic: str) -> tuple[tuple[_SubscriptionTarget, ...], ...]:
-        """Return the subscriptions that match a topic, with those of each group in one tuple."""
+        """Return the subscriptions that match a topic, partitioned by subscriber group."""
         found = self._targets.get(topic)
         if found is None:
             alone: list[tuple[_SubscriptionTarget, ...]] = []
             groups: dict[str, list[_SubscriptionTarget]] = {}
             for instance in self._discovery.all_instances():
                 if not instance.reachable:
-                    continue  # It would receive nothing, and only slow down its publishers.
+                    continue  # Sending to an unreachable node would only slow down publishers.
                 for subscription in instance.subscriptions:
                     if any(topic_matches(pattern, topic) for pattern in subscription.patterns):
                         is_usable = instance.state == "alive" and instance.health != "critical"
@@ -330,7 +329,7 @@ class MessageBus:
     def _on_response(
         self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome
     ) -> None:
-        """Process an acknowledgement, failing rejected messages over within their group."""
+        """Process an acknowledgment, resending rejected messages to other group members."""
         outbox.calls -= 1
         outbox.count -= len(batch)
         failed: Iterable[_Waiting] = ()
@@ -370,7 +369,7 @@ class MessageBus:
     # Receiving.
 
     def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        """Acknowledge a batch before handling it. The response lists the rejected indexes."""
+        """Acknowledge a batch on arrival, responding with the indexes of rejected messages."""
         rejected = [
             n for n, envelope in enumerate(_decode(body)) if not self._accept(envelope, sender)
         ]
@@ -382,12 +381,13 @@ class MessageBus:
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
             self._may_send(envelope.topic, sender)
-            # A reader checks this itself, for the account on whose behalf it reads.
+            # Readers perform their own check, against the account that they read on behalf of.
             and (reader is not None or self.access.allows("event.read", envelope.topic))
         ):
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
-        # A previous process of this node may have used the name for a different subscription.
+        # Check the topic, because this name may have referred to a different subscription before
+        # the node restarted.
         if reader is not None and reader.matches(envelope.topic):
             has_room = reader.put(envelope)
         elif subscriber is None:
@@ -479,7 +479,8 @@ class MessageBus:
                 "subscribe to a pattern such as `user.*`, and filter the messages yourself",
                 reason="count",
             )
-        # Announce first, so that a failure leaves no state behind to break later announcements.
+        # Announce before registering the reader, so that a failure doesn't leave an entry behind
+        # that would break later announcements.
         readers = {**self._readers, reader.subscription.name: reader}
         self._announce(readers)
         self._readers = readers
@@ -504,7 +505,10 @@ class MessageBus:
 
 
 class _MessageInbox:
-    """The bounded queue of a `MessageReader`, separate so the reader can be garbage collected."""
+    """The bounded queue behind a `MessageReader`.
+
+    The bus refers only to this object, so that an abandoned reader can be garbage collected.
+    """
 
     def __init__(self, subscription: Subscription) -> None:
         self.subscription = subscription
@@ -575,7 +579,7 @@ class MessageReader(ClosableIterator[Message[T]]):
                 in_node_now(partial(self._messages.failed, envelope, reason))
 
     async def _next(self) -> Any:
-        # These messages were acknowledged to their publishers, so closing must not drop them.
+        # Buffered messages have already been acknowledged, so deliver them even after closing.
         return await (self._receive() if self._inbox.waiting else super()._next())
 
     async def _receive(self) -> MessageEnvelope:

@@ -4,13 +4,13 @@
                     ▲                                                                │
                     └────────────────────────────────────────────────────────────────┘
 
-They are declared with `Service.leader_task`. A node resigns when its function returns or raises,
-and the next candidate starts the function immediately. Each node backs off exponentially between
-its own runs, so that a function in a crash loop can't overload the cluster. A long run resets the
-backoff.
+Leader tasks are declared with `Service.leader_task`. When the function returns or raises, the node
+resigns and the next candidate starts the function immediately. Each node backs off exponentially
+between its own runs, so that a function in a crash loop can't overload the cluster. The backoff
+resets after a run that lasts at least a minute.
 
-A stopping node cancels the function, but resigns only once it has really ended, which for a thread
-can be much later (`_cluster/shutdown/leases.py`).
+A stopping node cancels the function, but doesn't resign until the function has exited. That can
+take much longer if it runs in a thread (`_cluster/shutdown/leases.py`).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class LeaderTask(msgspec.Struct, frozen=True):
 
 
 BoundLeaderTask = tuple[LeaderTask, Callable[..., Awaitable[Any]]]
-"""A task, paired with a wrapper that runs it in the right thread."""
+"""A leader task, paired with a wrapper that runs its function in the appropriate thread."""
 
 
 class LeaderTaskStarted(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ class LeaderTaskEnded(msgspec.Struct, frozen=True):
 
 
 class LeaderTasks:
-    """Campaigns for and runs this node's leader tasks."""
+    """Runs the elections for this node's leader tasks, and starts each task when elected."""
 
     def __init__(self, kernel: Kernel, sync: Sync, tasks: Sequence[BoundLeaderTask]) -> None:
         self._sync = sync
@@ -97,7 +97,7 @@ class LeaderTasks:
             (kernel.tasks.spawn if kernel.tasks.has_started else kernel.tasks.on_start)(campaign)
 
     def _stop(self) -> None:
-        """Make `lease.check()` raise, which is the only way to stop a thread."""
+        """Make `lease.check()` raise, which is the only way to stop a task running in a thread."""
         for lease in self._leases:
             lease._must_stop = True
 

@@ -3,15 +3,16 @@
     async with node.sync.lock("ledger", ttl=10.0, wait=30.0) as lease:
         await ledger.write(total, fence=lease.token)
 
-The wait queue is part of the replicated state, and a waiter learns of its grant when its own node
-applies the log entry.
+The wait queue is part of the replicated state. A waiter is notified when its own node applies the
+Raft log entry that grants it the lock.
 
-The block runs in a cancel scope that is cancelled when the node's session ends. By the owner's
-clock, this happens before the cluster can grant the lock to anyone else. A process that was
-suspended for longer than its lease notices at its next checkpoint or call to `lease.check()`. If it
-manages to write something first, a store that checks fencing tokens rejects the write.
+The critical section runs in a cancel scope that is cancelled when the node's session ends. By the
+owner's clock, this happens before the cluster can grant the lock to anyone else. A process that was
+suspended for longer than its TTL detects the loss at its next checkpoint or call to
+`lease.check()`. If it attempts a write before then, a storage system that checks fencing tokens
+rejects the write.
 
-Locks are not reentrant: each block is a separate owner.
+Locks are not reentrant: each `async with` block counts as a separate owner.
 
 A leader election is simply a lock in the `LEADERS` namespace.
 
@@ -68,8 +69,10 @@ LEADERS = "microos.leader"
 """The lock namespace that is used for leader elections."""
 
 RELEASE_TIMEOUT = 5.0
-"""Seconds that leaving a block waits for the release, which then continues in the background. A
-stopping node waits for it separately (`_cluster/shutdown/leases.py`).
+"""Seconds that `Lock.__aexit__` waits for the release to be committed.
+
+After this timeout, the release continues in the background. A stopping node also waits for pending
+releases (`_cluster/shutdown/leases.py`).
 """
 
 RELEASE_BACKOFF = Backoff(0.1, RELEASE_TIMEOUT)
@@ -100,17 +103,17 @@ class Lease(Handle):
         self.token = token
         self._session = session
         self._revoked = False
-        """Whether the Raft log has revoked the lease."""
+        """Whether a committed Raft log entry has revoked the lease."""
         self._released = False
         self._must_stop = False
-        """Whether the owner, a leader task, must return because its node is stopping."""
+        """Whether the leader task holding this lease must return because its node is stopping."""
 
     @property
     def lost(self) -> str:
         """Why the owner must stop using the lock, or an empty string while the lease is valid.
 
-        The reason is `expired`, `revoked` or `released`. A leader task also sees `stopping` when
-        its node shuts down, although it keeps the leadership until it returns.
+        The reason is `expired`, `revoked` or `released`. For a leader task, it is `stopping` while
+        the node shuts down, although the node remains the leader until the task returns.
         """
         if self._released:
             return "released"
@@ -151,7 +154,7 @@ class Sync(Handle):
     """Distributed locks and leader election, available as `node.sync`.
 
     Don't instantiate this class yourself. The methods that look up owners and leaders read this
-    node's replica of the state, so they may lag slightly behind the cluster. Cancelling `owners`
+    node's replica of the lock state, so their results may be slightly stale. Cancelling `owners`
     has no side effects.
 
     Example:
@@ -246,9 +249,9 @@ class Sync(Handle):
 
     @any_thread
     def owner(self, name: str, *, namespace: str = "default") -> LockOwner | None:
-        """Return the owner of a lock, or None if it is free. This does no I/O.
+        """Return the owner of a lock, or None if the lock is free. This does no I/O.
 
-        If the lock has several owners, this returns the one that has held it longest.
+        If the lock has several owners, return the one that acquired it first.
 
         Args:
             name: The name of the lock.
@@ -262,11 +265,11 @@ class Sync(Handle):
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
-        """Return a lock that campaigns in a leader election when you enter it.
+        """Return an async context manager that takes part in a leader election.
 
-        Entering the block waits until this candidate is elected, and leaving it resigns. It raises
-        the same exceptions as any other `Lock`. An election is independent of a lock with the same
-        name.
+        Entering the block waits until this candidate is elected, and leaving the block gives up
+        leadership. The exceptions are the same as for any other `Lock`. Elections and ordinary
+        locks have separate namespaces, so their names never conflict.
 
         Args:
             name: The name of the election, 1 to 256 characters long.
@@ -342,8 +345,8 @@ class Lock(Handle):
     and returns a `Lease`, and leaving it releases the lock. If the lease is lost in between, the
     block is cancelled.
 
-    If you cancel a task while it is waiting for the lock, it leaves the queue, and releases the
-    lock if that was granted in the meantime.
+    If you cancel a task while it is waiting for the lock, the task is removed from the queue. If
+    the lock was granted in the meantime, it is released.
 
     Raises:
         UnavailableError: On entry, if the lock is held and `wait` is 0 (reason `taken`), or if it
@@ -369,12 +372,12 @@ class Lock(Handle):
         self._clock = sync._kernel.runtime.clock
         self._name = name
         self._label = f"{'leadership' if namespace == LEADERS else 'lock'} {name!r}"
-        """How error messages refer to this lock."""
+        """The description of this lock in error messages."""
         self._namespace = namespace
         self._ttl = ttl
         self._wait = wait
         self._limit = limit
-        self._owner = next(sync._owners)  # Unique even when called from several threads.
+        self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
         self._session: NodeSession | None = None
@@ -417,7 +420,8 @@ class Lock(Handle):
         if lost:
             self._unregister(self._lease._session)
         else:
-            released = self._release(self._lease)  # Do this first, as leaving the scope may raise.
+            # Start the release first, because exiting the cancel scope may raise.
+            released = self._release(self._lease)
         swallowed = bool(self._scope.__exit__(kind, error, traceback))
         if not lost:
             await self._wait_released(released, error)
@@ -447,7 +451,7 @@ class Lock(Handle):
         self._changed.set()
 
     def _refresh(self, machine: LockMachine) -> None:
-        """Reread this owner's state after a snapshot, which skips the individual events."""
+        """Reload this owner's state after a snapshot restore, which emits no per-lock events."""
         assert self._session is not None
         token = machine.token_of(self._namespace, self._name, self._session.id, self._owner)
         if token is not None:
@@ -460,7 +464,8 @@ class Lock(Handle):
     async def _acquire(self) -> Lease:
         """Acquire the lock, unless the node shuts down first."""
         leases = self._kernel.shutdown.leases
-        # Running code may need locks in order to finish, whereas becoming leader starts new work.
+        # Elections stop as soon as shutdown begins, because a new leader would start new work.
+        # Ordinary locks remain available longer, because running code may need them to finish.
         phase = leases.stopping if self._namespace == LEADERS else leases.closed
         if not phase.is_reached:
             leases.expect_release(self)
@@ -493,7 +498,7 @@ class Lock(Handle):
             except MicroosError:
                 if not session.lost or self._clock.now() >= started + self._wait:
                     raise
-                # This node was partitioned for longer than the TTL, so queue up again.
+                # The session expired, for example during a partition, so rejoin the queue.
 
     async def _acquire_in(
         self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
@@ -541,9 +546,9 @@ class Lock(Handle):
                 LockMachine, command, timeout=deadline - self._clock.now(), session=session
             )
         except UncertainError as error:
-            # The caller's outcome is definite, because `CancelAcquire` undoes a committed request.
+            # Report a definite failure: if the request was committed, `CancelAcquire` will undo it.
             raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
-        except Exception:  # It was rejected or never sent, so there is nothing to cancel.
+        except Exception:  # The request was rejected or never sent, so there is nothing to cancel.
             self._is_submitted = False
             raise
         if isinstance(result, LockAcquired):
@@ -551,15 +556,16 @@ class Lock(Handle):
         elif isinstance(result, LockBusy):
             self._is_submitted = False
             raise UnavailableError(
-                f"{self._label} is taken; pass wait=SECONDS to wait for it", reason="taken"
+                f"{self._label} is taken; pass wait=SECONDS to wait until it is free",
+                reason="taken",
             )
 
     async def _wait_for_turn(self, session: NodeSession, deadline: float) -> None:
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.
 
         Raises:
-            NoQuorumError: If this node no longer follows the log. It would miss its grant, and the
-                lock would stay held with nobody using it.
+            NoQuorumError: If this node is no longer receiving the Raft log. It would otherwise miss
+                its grant and hold the lock without ever using it.
         """
         while self._token is None and not session.lost:
             self._changed = trio.Event()
@@ -596,7 +602,7 @@ class Lock(Handle):
     # Releasing.
 
     def _release(self, lease: Lease) -> trio.Event:
-        """Start releasing the lock, and return an event that is set once that is committed."""
+        """Start releasing the lock, and return an event that is set when the release commits."""
         lease._released = True
         command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
         return self._start_release(lease._session, command)
@@ -608,8 +614,8 @@ class Lock(Handle):
         self._kernel.shutdown.leases.expect_release(done)
 
         async def release() -> None:
-            # A failing node cancels the blocks that it holds on behalf of other threads, but those
-            # threads keep running, so the lock must not be released.
+            # When a node fails, it cancels the tasks that hold locks on behalf of other threads.
+            # Those threads keep running, so their locks must not be released.
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._submit_release(session, command)
             self._kernel.shutdown.leases.settle(done)
@@ -621,11 +627,11 @@ class Lock(Handle):
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire
     ) -> None:
-        """Retry a command until it is committed or the session ends, which also frees the lock.
+        """Retry a release until it commits, or until the session ends and frees the lock anyway.
 
-        A node whose disk is full or hanging doesn't see entries being committed, so retries ask the
-        leader for the result. A member that is partitioned from the leader goes through another
-        member.
+        A node with a full or unresponsive disk can't apply committed entries, so retries request
+        the result directly from the leader. A member that is partitioned from the leader relays the
+        command through another member.
         """
         self._unregister(session)
         retries = 0

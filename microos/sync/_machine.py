@@ -13,11 +13,12 @@ that owner holds it. This single rule covers three kinds of lock:
 | semaphore | its size |
 | shared, for readers | `limits.LOCK_OWNERS_MAX` |
 
-No request ever overtakes the first waiter, so readers can't starve a writer.
+Locks are granted in strict FIFO order, so readers can't starve a writer.
 
-Fencing tokens increase strictly across all grants of all locks. A token is the log index of its
-grant or, because one entry can grant many locks, the previous token plus one if that is greater.
-The latest token is part of the state, so it survives snapshots and restarts.
+Fencing tokens increase strictly across all grants of all locks. A token is normally the index of
+the Raft log entry that granted the lock. Because one entry can grant many locks, the token is
+raised where necessary to one more than the previous token. The latest token is part of the
+replicated state, so it survives snapshots and restarts.
 
 When a session ends, its waiters are dequeued before its locks are passed on, so that a lock is
 never granted to an ended session.
@@ -71,13 +72,13 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     number: int
     """An owner's fencing token, or the index of the log entry that queued a waiter."""
     limit: int
-    """The maximum number of owners, including this one, while this one holds the lock."""
+    """The maximum total number of owners allowed while this claim holds the lock."""
     node: str
-    """The name of its node."""
+    """The name of the claimant's node."""
     clock: int
-    """The offset that converts log time to Unix time on its node's clock, in microseconds."""
+    """The offset from Raft log time to Unix time on the claimant's clock, in microseconds."""
     granted: int = 0
-    """The log time of the grant, in microseconds."""
+    """The Raft log time at which the lock was granted, in microseconds."""
 
 
 class _LockState(msgspec.Struct):
@@ -99,7 +100,7 @@ class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
-    """The state machine that holds all of the cluster's locks."""
+    """The replicated state machine that tracks all of the cluster's locks."""
 
     number = NUMBER
     name = "locks"
@@ -142,7 +143,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
                 f"cannot acquire lock {body.name!r}: the limit is {limits.LOCKS_MAX} locks; "
-                "release some first",
+                "release unused locks first",
                 reason="count",
             )
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
@@ -197,7 +198,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     ) -> tuple[object, ...]:
         """Remove ended sessions from all locks, and then grant those locks to the next waiters.
 
-        Cost: O(locks that these sessions hold or wait for).
+        Cost: O(locks that these sessions hold or are waiting for).
         """
         events: list[object] = []
         changed: dict[_Key, None] = {}
@@ -246,8 +247,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             del self._locks[key]
 
     def _next_token(self, stamp: CommandStamp) -> FencingToken:
-        # The token exceeds the index by at most the number of waiters. Each waiter took a log entry
-        # of its own, so tokens can't outrun the log.
+        # A token exceeds the log index by at most the number of waiters. Every waiter was queued by
+        # its own log entry, so tokens can't grow faster than the Raft log.
         token = max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)
         self._last_token = FencingToken(token)
         return self._last_token
@@ -264,7 +265,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     # Local reads of the state that this node has applied.
 
     def owner(self, namespace: str, name: str) -> LockOwner | None:
-        """Return a lock's earliest owner, or None if it is free."""
+        """Return the owner that acquired a lock first, or None if the lock is free."""
         lock = self._locks.get((namespace, name))
         if lock is None:
             return None
@@ -320,7 +321,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             assert len(lock.waiters) <= limits.LOCK_WAITERS_MAX
             indexes = [waiter.number for waiter in lock.waiters.values()]
             assert indexes == sorted(set(indexes))
-            if lock.waiters:  # The first waiter is only waiting because of a limit.
+            if lock.waiters:  # A waiter may only be queued if an owner limit has been reached.
                 first = next(iter(lock.waiters.values()))
                 assert len(lock.owners) >= min(first.limit, _limit(lock))
             for claimant in (*lock.owners, *lock.waiters):

@@ -1,8 +1,8 @@
 """The commands, results and events of the lock state machine.
 
-Commands and results are encoded as MessagePack arrays that start with their tag, and a tag is never
-reused. An owner is identified by the session of the command and an owner number, which the client
-allocates afresh for each block that acquires a lock.
+Commands and results are encoded as MessagePack arrays whose first element is a type tag. Tags are
+never reused. A lock owner is identified by the command's session and an owner number, which the
+client allocates for each acquisition.
 """
 
 from typing import Annotated
@@ -25,11 +25,11 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     wait: bool
     """Whether to join the queue if the lock is held."""
     limit: Annotated[int, Meta(ge=1)] = 1
-    """The maximum number of owners, including this one, while this one holds the lock."""
+    """The maximum total number of owners allowed while this owner holds the lock."""
     node: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
     """The name of the owner's node."""
     time: Annotated[int, Meta(ge=0)] = 0
-    """That node's wall clock, in microseconds of Unix time."""
+    """The current time on the owner's node, in microseconds of Unix time."""
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -62,11 +62,11 @@ class LockQueued(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The owner was queued, and a `LockGranted` event will follow."""
 
     position: int
-    """The place in the queue, starting at 1."""
+    """The position in the wait queue, starting at 1."""
 
 
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The lock is held by another owner, and the command didn't ask to wait."""
+    """The lock is held by another owner, and the request was non-blocking."""
 
     session: SessionId
     owner: int
@@ -107,7 +107,7 @@ class LockFreed(_LockEvent, frozen=True):
 
 
 class LockLost(_LockEvent, frozen=True):
-    """An owner's session ended, so it lost the lock or, if the token is 0, its place in line."""
+    """A session ended, so its owner lost the lock. A token of 0 means that it was only waiting."""
 
     node: str = ""
     """The name of the owner's node."""

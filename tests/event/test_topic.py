@@ -33,7 +33,7 @@ def test_platform_events_and_dead_letters_are_selected_only_by_name() -> None:
 @pytest.mark.parametrize("topic", ["", "a..b", ".a", "a.", "a.*", "x" * 257])
 def test_invalid_topic_is_rejected(topic: str) -> None:
     with pytest.raises(
-        ValueError, match=r"a topic must be a dot-separated name|only subscriptions"
+        ValueError, match=r"a topic must be a dot-separated name|only allowed in subscriptions"
     ):
         check_topic(topic)
 
