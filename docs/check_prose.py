@@ -28,7 +28,7 @@ REPLACEMENTS = {
     r"whole cop(?:y|ies)": "in-sync replica",
     r"found(?:ed|s|ing) (?:a|the|its)(?: new| own)? cluster": "bootstrap",
     r"(?:the|an) own": "its own, or the local",
-    r"refusals?": "rejection, or denial",
+    r"(?<!microos\.)refusals?": "rejection, or denial",  # Endpoint names are part of the protocol.
     r"nonsense": "malformed input",
     r"(?<= )\[(?:s|ms|µs|us|ns|B|1/s|B/s)\](?!\()": "the unit in words",
     r"(?<=\"\"\")Of (?:all|the|an?|each)": "a complete thought",

@@ -291,7 +291,7 @@ class ConfigValue(Handle, Generic[T]):
         return self._codec.encode(value, f"config {self._path!r}", "document")
 
 
-CHECK_ENDPOINT = "microos.config.validate"
+CHECK_ENDPOINT = "microos.config.faults"
 """The endpoint at which every node validates a proposed document against its declared types."""
 
 _decode_check: Decoder[tuple[str, bytes]] = Decoder(tuple[str, bytes])

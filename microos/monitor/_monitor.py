@@ -37,7 +37,7 @@ CHECKS = "microos.checks"
 USAGE = "microos.usage"
 """The internal endpoint that returns a node's `ResourceUsage`."""
 
-DENIALS = "microos.denials"
+DENIALS = "microos.refusals"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 DROPPED = (CANCELLED, "UncertainError")
@@ -210,6 +210,12 @@ class Denial(AccessDenied, frozen=True):
     """The Unix time of the most recent such request."""
 
 
+class _WireDenial(AccessDenied, frozen=True):
+    """An `AccessDenied` event with the field names that nodes of earlier releases expect."""
+
+    reason: str = msgspec.field(name="why")
+
+
 class ClusterDenials(msgspec.Struct, frozen=True):
     """The result of `node.monitor.denials`.
 
@@ -329,7 +335,7 @@ class Monitor(Handle):
                 Defaults to 1.
         """
         responses, missing = await call_all(
-            self._kernel, DENIALS, b"", list[tuple[AccessDenied, tuple[int, float]]], timeout
+            self._kernel, DENIALS, b"", list[tuple[_WireDenial, tuple[int, float]]], timeout
         )
         counts: Counter[AccessDenied] = Counter()
         times: dict[AccessDenied, float] = {}
@@ -368,7 +374,12 @@ class Monitor(Handle):
         return encode(self._checks.results())
 
     async def _handle_denials(self, call: IncomingCall) -> bytes:
-        return encode(list(self._kernel.access_control.denials.items()))
+        return encode(
+            [
+                (_WireDenial(*msgspec.structs.astuple(denied)), occurrences)
+                for denied, occurrences in self._kernel.access_control.denials.items()
+            ]
+        )
 
     async def _handle_usage(self, call: IncomingCall) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0

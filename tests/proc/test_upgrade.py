@@ -59,6 +59,16 @@ def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
         assert new.set("orders", 2) == 2
         assert old.read("orders")["value"] == 2
 
+        # Cluster-wide queries reach the old node, and its responses can be decoded.
+        assert not new.ask("config.set", path="orders", value=3, dry_run=True).get("missing")
+        new.ask("policy.mode", mode="permissive")
+        eventually(lambda: old.ask("policy.list")["mode"] == "permissive", "the mode has changed")
+        old.ask("kv.list")
+        report = new.ask("policy.denials")
+        assert report["missing"] == []
+        reasons = {each["resource"]: each["reason"] for each in report["denials"]}
+        assert "kv:read" in reasons["microos.kv.list"]
+
         # The store is in memory, and the old node held the only replicas.
         eventually(lambda: is_fully_replicated(new), "both nodes hold replicas of all keys")
         assert old.terminate() == 0
