@@ -24,9 +24,10 @@ class AccessControl:
         self.policy.on_change.append(self._waits.cancel)
 
     def report_denial(self, denial: AccessDenied) -> None:
-        """Count a denial, and log it if it is the first of its kind.
+        """Count a denial, and log its first occurrence.
 
-        Config reads may call this from any thread.
+        This method can be called from any thread, because config reads are authorized in the
+        caller's thread.
         """
         self._runtime.counters["access.denied"] += denial.enforced
         count, _ = self.denials.get(denial, (0, 0.0))
@@ -37,5 +38,5 @@ class AccessControl:
         self.denials[denial] = (count + 1, self._runtime.clock.wall())
 
     def until_rules_change(self) -> AbstractContextManager[object]:
-        """Cancel the block when the policy changes, so that the caller can check it again."""
+        """Cancel the `with` block on a policy change, so that the caller can reauthorize."""
         return self._waits.open()

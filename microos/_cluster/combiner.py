@@ -45,10 +45,10 @@ S = TypeVar("S")
 CONFLICT_BACKOFF = Backoff(0.002, 0.2)
 
 APPLY_MAX = 0.01
-"""Seconds to spend applying functions before writing the result and yielding to other tasks."""
+"""The time budget in seconds for applying updates before writing the result and yielding."""
 
 GRACE = 0.01
-"""Extra seconds past an update's deadline in which a read or write can report its own error."""
+"""Seconds of grace after an update's deadline, so that a read or write can report its own error."""
 
 
 class UpdateTarget(Protocol[S]):
@@ -71,10 +71,10 @@ class UpdateTarget(Protocol[S]):
 class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
     change: Callable[[S], S]
     run: Callable[[Callable[[], S]], Awaitable[S]]
-    """The executor that runs `change` in the right thread."""
+    """The executor that runs `change` in the appropriate thread."""
     deadline: float
     context: Context = msgspec.field(default_factory=copy_context)
-    """The caller's context variables, because the function runs in the queue's task."""
+    """The caller's context variables, captured because `change` runs in a different task."""
     done: trio.Event = msgspec.field(default_factory=trio.Event)
     error: Exception | None = None
     is_alone: bool = False
@@ -125,14 +125,15 @@ class UpdateCombiner(Generic[S]):
 
         Args:
             key: Updates with equal keys share a queue.
-            change: May be called several times, of which only the last counts. If it raises, the
-                exception propagates to the caller and the state is left unchanged.
+            change: Computes the new state. It may be called several times, but only the last result
+                is stored. If it raises, the exception propagates to the caller and the state is
+                left unchanged.
             timeout: The overall timeout, in seconds.
-            run: Runs `change` in the right thread (`handle.Executor`).
+            run: The executor that runs `change` in the appropriate thread (`handle.Executor`).
 
         Raises:
-            OverloadedError: If the queue stayed full until the deadline.
-            UnavailableError: If the deadline passed before anything was changed.
+            OverloadedError: If the queue remained full until the deadline.
+            UnavailableError: If the deadline expired before anything was written.
             UncertainError: If the write wasn't acknowledged in time. It may have taken effect.
         """
         update = _PendingUpdate(change, run, self._clock.now() + timeout)
@@ -156,9 +157,9 @@ class UpdateCombiner(Generic[S]):
             raise update.error
 
     def _cancel_if_abandoned(self, key: Hashable) -> None:
-        """Cancel a batch's write once none of its callers is waiting for it.
+        """Cancel a batch's write once all of its callers have stopped waiting.
 
-        Reads are never cancelled, because the target would go on reserving the key for this node.
+        Reads are never cancelled, because that would leave the key reserved for this node.
         """
         if key in self._commits:
             batch, scope = self._commits[key]
@@ -182,7 +183,8 @@ class UpdateCombiner(Generic[S]):
                     await trio.lowlevel.checkpoint()
                     await trio.lowlevel.checkpoint()
                 if self._interval and len(queue) - waiting < len(batch) / 2:
-                    # Most callers didn't follow up immediately, so linger to fill the batch.
+                    # Most callers didn't submit another update right away, so wait for the next
+                    # batch to fill.
                     await self._clock.sleep_until(started + self._interval)
             except ConflictError:
                 _requeue(queue, batch)
@@ -191,7 +193,8 @@ class UpdateCombiner(Generic[S]):
                 conflicts += 1
             except Exception as error:
                 if isinstance(error, RejectedError) and len(batch) > 1:
-                    # Retry one by one, so that an oversized result, say, fails only its caller.
+                    # Retry the updates individually, so that an error such as an oversized result
+                    # only affects the caller that caused it.
                     _requeue(queue, batch, alone=True)
                     continue
                 for update in batch:
@@ -210,7 +213,7 @@ class UpdateCombiner(Generic[S]):
     ) -> None:
         """Apply a batch, write the result, and wake the callers.
 
-        Updates that aren't reached within `APPLY_MAX` go back to the queue.
+        Any updates that haven't been applied after `APPLY_MAX` seconds are requeued.
         """
         deadline = max([update.deadline for update in batch])
         before = after = await target.read(deadline)
@@ -230,7 +233,8 @@ class UpdateCombiner(Generic[S]):
         is_changed = any(update.is_applied for update in batch)
         if is_changed:
             await target.write(before, after, deadline)
-        # Exceptions are reported only now, because they may depend on earlier results in the batch.
+        # Report exceptions only after the write succeeds, because they may depend on earlier
+        # updates in the batch.
         for update in batch:
             update.done.set()
         if not is_changed:
@@ -241,7 +245,7 @@ class UpdateCombiner(Generic[S]):
 
 
 def _next_batch(queue: deque[_PendingUpdate[S]]) -> list[_PendingUpdate[S]]:
-    """Dequeue the next batch of updates, which is empty if the queue is."""
+    """Dequeue the next batch of updates, or return an empty list if none are pending."""
     batch: list[_PendingUpdate[S]] = []
     while queue:
         if queue[0].is_abandoned:

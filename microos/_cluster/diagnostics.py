@@ -30,7 +30,10 @@ class NodeReady(msgspec.Struct, frozen=True):
 
 
 class NodeNotReady(msgspec.Struct, frozen=True):
-    """This node isn't ready or has no leader. Reported after a delay, or if a seed is at fault."""
+    """This node isn't ready or has no leader.
+
+    The event is reported after a grace period, or immediately if a seed is the cause.
+    """
 
     _logged_as = ("warning", "not_ready")
 
@@ -39,7 +42,7 @@ class NodeNotReady(msgspec.Struct, frozen=True):
 
 
 class AwaitingData(msgspec.Struct, frozen=True):
-    """This node has caught up with the log, but isn't ready because it lacks some of its data."""
+    """This node has caught up with the Raft log, but needs more data to become ready."""
 
     _logged_as = ("info", "awaiting_data")
 
@@ -59,7 +62,7 @@ class NodeDraining(msgspec.Struct, frozen=True):
 
 
 class HandoverIncomplete(msgspec.Struct, frozen=True):
-    """A stopping node gave up on data that another node could have taken."""
+    """A stopping node abandoned a data handover, even though another node could accept the data."""
 
     _logged_as = ("error", "handover_incomplete")
 
@@ -69,7 +72,7 @@ class HandoverIncomplete(msgspec.Struct, frozen=True):
 
 
 class InMemoryDataDropped(msgspec.Struct, frozen=True):
-    """A stopping node holds data only in memory, and no node remains to take it."""
+    """A stopping node is discarding in-memory data, because no other node is left to receive it."""
 
     _logged_as = ("warning", "in_memory_data_dropped")
 
@@ -124,7 +127,7 @@ class StorageFailed(msgspec.Struct, frozen=True):
 
 
 class DirectoryTakenOver(msgspec.Struct, frozen=True):
-    """This worker now also runs the member of the directory that it shares with its siblings."""
+    """This worker has taken over running the member for its shared data directory."""
 
     _logged_as = ("info", "directory_taken_over")
 
@@ -133,7 +136,7 @@ class DirectoryTakenOver(msgspec.Struct, frozen=True):
 
 
 class TakeoverFailed(msgspec.Struct, frozen=True):
-    """This worker couldn't start the member of its shared directory, and keeps trying."""
+    """This worker couldn't start the member for its shared data directory, and will retry."""
 
     _logged_as = ("error", "takeover_failed")
 
@@ -150,7 +153,7 @@ class NoLocalSocket(msgspec.Struct, frozen=True):
 
 
 class DiskFull(msgspec.Struct, frozen=True):
-    """This node's disk is full. Until that changes, it rejects writes and reads may be stale."""
+    """This node's disk is full, so writes are rejected and reads may be stale."""
 
     _logged_as = ("warning", "disk_full")
 

@@ -55,7 +55,7 @@ from microos.raft.sessions import CLUSTER_VERSION
 
 
 class Kernel:
-    """The parts of one node. Features register with them before `start`."""
+    """Owns the components of a node. Features register with them before `start` is called."""
 
     def __init__(self, local: LocalNode) -> None:
         self.local = local
@@ -72,7 +72,7 @@ class Kernel:
         credentials = local.credentials
         keys = ClusterKeys(local, credentials, self.access_control) if credentials else None
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
-        """Encrypts stored values, if the cluster has a secret."""
+        """The keyring that encrypts stored values, or None if the cluster has no secret."""
         self.transport = transport = NodeTransport(local, tasks, telemetry, keys)
         self.calls = calls = transport.calls
         self.members = members = MemberDirectory(local, transport.gossip, keys)
@@ -130,7 +130,7 @@ class Kernel:
         nursery.start_soon(self.readiness.log_waiting)
         nursery.start_soon(self.readiness.poll_conditions)
         self.tasks.start_registered()
-        # Once each task has taken its first step, the node can use its store and its own services.
+        # Let every task start, so that the KV store and local services are usable when we return.
         for _ in range(2):
             await trio.lowlevel.checkpoint()
 
@@ -146,7 +146,8 @@ class Kernel:
         """Collect the statistics of all parts."""
         log, group, members = self.log, self.log.group, self.members.all()
         states = Counter(member.state for member in listed_members(members))
-        # After a restart without the other voters, only the member file has their names.
+        # If the other voters haven't restarted yet, their names are only available from the member
+        # file.
         names = {former.node_id: former.name for former in self.members.former} | names_of(members)
         status = group.status() if group is not None else RaftStatus("", 0, 0, 0, 0)
         return NodeStatistics(

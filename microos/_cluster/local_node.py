@@ -23,7 +23,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     runtime: Runtime
     settings: Settings
     service: str
-    """The first service of this process, or an empty string."""
+    """The primary (first) service of this process, or an empty string."""
     node_id: NodeId
     boot: BootId
     name: str
@@ -32,7 +32,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     files: NodeFiles
     recovered_log: OpenLog | None
     remembered: MemberFile | None
-    """The members that this node knew before it last stopped."""
+    """The member list saved by this node's previous run."""
     shared_keyring: Keyring | None
     """The keys from the shared secret, if there is one."""
     credentials: MemberCredentials | None
@@ -65,12 +65,12 @@ async def open_local_node(
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
     Args:
-        service: The first service of this process.
-        listen_locally: Returns the listener for this user's admin commands, if there is one. It is
-            called with the node's address as soon as the port is open.
+        service: The primary service of this process.
+        listen_locally: Returns the Unix socket listener for local admin commands, or None. It is
+            called with the node's address as soon as the port is bound.
 
     Raises:
-        UnavailableError: If the port is taken.
+        UnavailableError: If the port is already in use.
         StorageError: If the data directory belongs to another node or cluster, or is in use.
         UnauthorizedError: If the join token is rejected.
     """
@@ -90,7 +90,7 @@ async def open_local_node(
         udp.close()
         raise
     if settings.name and (settings.client or settings.raft.observer):
-        name += f"-{node_id[:4]}"  # Several processes share these settings.
+        name += f"-{node_id[:4]}"  # Several processes can use the same configured name.
     secret = settings.secret
     return LocalNode(
         runtime=runtime,

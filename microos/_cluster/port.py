@@ -9,7 +9,7 @@ from microos._net.network import Network, StreamListener, UdpSocket
 from microos.errors import UnavailableError
 
 BIND_ATTEMPTS = 16
-"""How many ephemeral ports to try before giving up on finding one free for both protocols."""
+"""The number of ephemeral ports to try when looking for one that is free for both TCP and UDP."""
 
 
 async def bind(network: Network, address: Address) -> tuple[StreamListener, UdpSocket]:

@@ -28,7 +28,7 @@ POLL_INTERVAL = 0.05
 """Seconds between polls of the readiness conditions that haven't been met yet."""
 
 LOG_WAITING_AFTER = 10.0
-"""Seconds after which the reason for waiting is logged, even if no seed has a problem."""
+"""Seconds after which a node logs why it isn't ready. Seed problems are logged immediately."""
 
 
 @dataclass(eq=False, repr=False)
@@ -50,21 +50,21 @@ class NodeReadiness:
         self.failed = trio.Event()
         """Set when the node's storage has failed permanently."""
         self.disk_problem = ""
-        """Why this node can't create its log: the disk is full, or has failed."""
+        """Why this node can't create its Raft log (a full or failed disk), or an empty string."""
 
     def add_condition(self, missing: Callable[[], str]) -> None:
-        """Keep `Node.wait_ready()` and the readiness probe from passing until a feature has data.
+        """Add a condition that must be met before `Node.wait_ready()` and readiness probes pass.
 
         Args:
-            missing: Returns what the node still lacks, or an empty string. It is polled from the
-                moment the node has caught up with the log, and never again once it has returned
-                an empty string, so the condition latches.
+            missing: Returns a description of the data that the node still lacks, or an empty string
+                if the condition is met. Polling starts when the node has caught up with the Raft
+                log. The condition latches: once met, it is never checked again.
         """
         self._unmet.append(missing)
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node is in the Raft group, has caught up, and can use its files."""
+        """Whether this node is in the Raft group, has caught up, and has working storage."""
         return self._log.caught_up.is_set() and self.storage != "failed"
 
     @property
@@ -75,17 +75,17 @@ class NodeReadiness:
 
     @property
     def seeds_exhausted(self) -> bool:
-        """Whether none of the seeds has led to another member."""
+        """Whether every seed has been tried without discovering another member."""
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
         is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
         return bool(missing) and len(self._members.all()) == 1 and not is_pending
 
     async def wait_ready(self, timeout: float = inf) -> None:
-        """Wait until this node is in the group and has caught up.
+        """Wait until this node has joined the Raft group and caught up.
 
         Raises:
-            NoQuorumError: If it isn't ready in time. The message says why.
+            NoQuorumError: If the node isn't ready in time. The message includes the reason.
         """
         with self._clock.timeout_at(self._clock.now() + timeout):
             while not self._log.caught_up.is_set():
@@ -106,7 +106,7 @@ class NodeReadiness:
         return "; ".join(what for _, what in unmet)
 
     def reason(self) -> str:
-        """Return why this node can't serve, with seed problems first, or an empty string."""
+        """Return why this node can't serve requests, or an empty string if it can."""
         local, group, is_ready = self._local, self._log.group, self._log.caught_up.is_set()
         if self.disk_problem:
             return self.disk_problem
@@ -127,7 +127,7 @@ class NodeReadiness:
         return reason if is_ready else f"not in the group yet: {reason}"
 
     def report_disk(self, diagnostic: DiskFull | DiskWritable) -> None:
-        """Report whether the disk has room for a new log."""
+        """Record and log whether the disk has enough space to create the Raft log."""
         self.disk_problem = diagnostic.reason if isinstance(diagnostic, DiskFull) else ""
         self._telemetry.emit("node", diagnostic)
 
@@ -142,7 +142,7 @@ class NodeReadiness:
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
-        """Log why this node isn't ready or has no leader, after a delay or on a seed problem."""
+        """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""
         healthy_at, logged = self._clock.now(), ""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))

@@ -41,7 +41,7 @@ class Runtime(msgspec.Struct, frozen=True):
     disk: Disk
 
     observe: Callable[[str, object], None]
-    """Called with the source and each diagnostic event, after the event's effects have happened."""
+    """Called with the source and each diagnostic event, after the event's effects are applied."""
 
     counters: Counter[str] = msgspec.field(default_factory=Counter)
     """The counters that appear in the node's statistics."""
@@ -65,11 +65,13 @@ def system(
 ) -> Runtime:
     """Return a runtime backed by the operating system.
 
-    An exception in `observe` must not crash the node's tasks, so it is counted under
-    `observe.failures`. Only the first one is logged, with its traceback.
+    An exception in `observe` must not crash the node's tasks, so it is caught and counted under
+    `observe.failures`. Only the first such exception is logged, with its traceback.
     """
     counters: Counter[str] = Counter()
-    clock.now()  # The first call installs a faster `now`; do that before it is passed around.
+    # The first call replaces `now` with a faster version, so make it before anything caches the
+    # method.
+    clock.now()
 
     def stream(consumer: str) -> RandomSource:
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")

@@ -41,7 +41,7 @@ class QueueStatistics(msgspec.Struct, frozen=True):
     (`latest`).
     """
     drops: int
-    """How many items have been discarded or rejected, or timed out while waiting."""
+    """The number of items that were discarded, were rejected, or timed out while waiting."""
 
 
 class NodeStatistics(msgspec.Struct, frozen=True):
@@ -84,7 +84,7 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     learners: tuple[str, ...]
     """The names of the members that replicate the log without voting."""
     cluster_version: int
-    """The cluster version. Features that require a later one are unavailable until you upgrade."""
+    """The cluster version. Features that need a higher one are disabled until all nodes upgrade."""
     version_held_by: tuple[str, ...]
     """The names of the members that run an older version of microos than this node."""
     members_alive: int
@@ -92,9 +92,9 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     members_suspect: int
     """The number of members that are suspected of having failed."""
     members_dead: int
-    """The number of members declared dead, excluding those replaced by one with the same name."""
+    """The number of members declared dead, unless replaced by a member with the same name."""
     members_left: int
-    """The number of members that left cleanly, counted like `members_dead`."""
+    """The number of members that left cleanly, unless replaced by a member with the same name."""
     sessions: int
     """The number of open sessions in the cluster."""
     health_score: int
@@ -106,7 +106,10 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     counters: dict[str, int]
     """Cumulative event counts since the node started, by name."""
     other_clusters: tuple[str, ...] = ()
-    """One node of each foreign cluster that has tried to connect with our label and secret."""
+    """The foreign clusters that tried to connect with this cluster's label and secret.
+
+    Each is identified by the name and address of one of its nodes.
+    """
 
 
 def link_queues(

@@ -10,7 +10,7 @@ from microos._cluster.runtime import Runtime
 
 
 class NodeTasks:
-    """Starts tasks that live no longer than the node."""
+    """Starts background tasks whose lifetime is bound to the node's."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._counters = runtime.counters
@@ -40,7 +40,8 @@ class NodeTasks:
         try:
             self._nursery.start_soon(task)
         except RuntimeError:
-            # An application block has outlived the node. Its locks expire with the session.
+            # Application code is using the node after it stopped. Any locks it holds will expire
+            # with their session.
             self._counters["tasks.after_the_end"] += 1
             return False
         return True

@@ -39,7 +39,7 @@ class NodeTelemetry:
         self._followers.setdefault(kind, []).append(callback)
 
     def publish(self, event: object) -> None:
-        """Pass an event to its subscribers without reporting it."""
+        """Pass an event to its subscribers without logging it."""
         for callback in self._followers.get(type(event), ()):
             callback(event)
 

@@ -38,13 +38,13 @@ from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, 
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
 
 DUPLICATE_EXIT_DELAY = 0.2
-"""Seconds that a duplicate process keeps running, so that the original receives its `Hello`."""
+"""Seconds that a duplicate process delays its exit, so that the original receives its `Hello`."""
 
 OTHER_CLUSTERS_MAX = 16
 """The maximum number of foreign clusters to track, since a faulty peer could invent any number."""
 
 OTHER_CLUSTER_AGE = 600.0
-"""Seconds of silence after which a foreign cluster disappears from the statistics."""
+"""Seconds without contact after which a foreign cluster is dropped from the statistics."""
 
 
 class NodeTransport:
@@ -69,7 +69,7 @@ class NodeTransport:
         """The time and source of each foreign cluster's last connection attempt."""
         self._is_copy = False
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
-        """Handlers for the channels that come and go. Frames without a handler are dropped."""
+        """Handlers for the role-dependent channels. Frames without a handler are dropped."""
         self.calls = CallDriver(
             clock=self._clock,
             send=self._send_calls,
@@ -138,12 +138,12 @@ class NodeTransport:
         )
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
-        # All Raft messages are marked urgent, so that they stay in order. They can't hog the link,
+        # Mark all Raft messages as urgent to preserve their order. They can't monopolize the link,
         # because large appends are split.
         return self.links.send(node_id, channel, body, urgent=True)
 
     def other_clusters(self) -> tuple[str, ...]:
-        """Return one node of each foreign cluster that has recently tried to connect."""
+        """Return the name and address of a node from each foreign cluster seen recently."""
         since = self._clock.now() - OTHER_CLUSTER_AGE
         return tuple(node for heard, node in self._other_clusters.values() if heard > since)
 
@@ -223,7 +223,7 @@ class NodeTransport:
         self._telemetry.emit("gossip", diagnostic)
 
     async def _exit_as_duplicate(self, original: Address) -> None:
-        """Stop this process without leaving, because the node itself lives on elsewhere."""
+        """Exit without announcing a departure, because the original process is still running."""
         await self._clock.sleep_until(self._clock.now() + DUPLICATE_EXIT_DELAY)
         raise StorageError(
             f"the process at {original} has the same node ID and started earlier, so this process "

@@ -43,7 +43,7 @@ from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
 EnforcementMode = Literal["off", "permissive", "enforce"]
-"""`off` ignores the rules, `permissive` only logs violations, and `enforce` denies them."""
+"""`off` ignores the rules, `permissive` logs violations, and `enforce` denies the requests."""
 
 OPERATIONS = tuple(
     f"{package}.{operation}"
@@ -97,8 +97,9 @@ class Identity(msgspec.Struct, frozen=True):
     scopes: frozenset[str]
     """The scopes that the token grants."""
     client: str = ""
-    """The account of the client application through which the user logged in, or the service's own
-    name if this is a service account.
+    """The account name of the client application that the user logged in through.
+
+    For a service account, this is the service's own name.
     """
     audience: frozenset[str] = frozenset()
     """The services that the token may be sent to. If empty, it is valid throughout the cluster."""
@@ -107,10 +108,12 @@ class Identity(msgspec.Struct, frozen=True):
     metadata: Mapping[str, str] = {}
     """The account's metadata."""
     token: str = ""
-    """The token itself, which is forwarded with the calls that a handler makes for this account."""
+    """The raw token, which is forwarded with any calls that a handler makes for this account."""
     held: frozenset[str] = frozenset()
-    """All of the account's scopes, including those left out of this token. Deny rules match against
-    these, so that an account can't evade a rule by requesting a narrower token.
+    """All of the account's scopes, including those that this token doesn't grant.
+
+    Deny rules match against this set, so that an account can't evade a rule by requesting a token
+    with fewer scopes.
     """
 
     def __repr__(self) -> str:
@@ -137,7 +140,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
     source: str = "*"
     """The name or pattern of the calling service. Admin operations have no calling service."""
     priority: int = 0
-    """The matching rule with the highest priority wins. On a tie, deny beats allow."""
+    """The rule's priority. The highest-priority match wins, and deny overrides allow on a tie."""
     number: int = 0
     """The number that identifies the rule in admin commands, assigned by the cluster."""
 
@@ -151,7 +154,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AuditContext(msgspec.Struct, frozen=True, array_like=True):
-    """Who made a change, when and where, for the audit log."""
+    """The time, author and originating node of a change, for the audit log."""
 
     time: Number
     """Unix time in milliseconds, according to the submitting node."""
@@ -190,7 +193,7 @@ class AccessDenied(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "denied")
 
     resource: str
-    """The endpoint or data that the request was for."""
+    """The endpoint or data resource that was requested."""
     account: str
     """The caller's account, or an empty string if it is unauthenticated."""
     source: str
@@ -281,7 +284,7 @@ class CompiledPolicy:
         return not has_rules
 
     def _rules_for(self, resource: str, source: str) -> tuple[bool, tuple[Rule, ...]]:
-        """Return whether any rule covers this kind of operation, and the ordered matches."""
+        """Return whether any rule covers this kind of operation, plus the matching rules."""
         known = self._matching.get((resource, source))
         if known is not None:
             return known
@@ -314,8 +317,8 @@ def check_resource(pattern: str) -> None:
     is_named = slash or "." in operation or "*" in operation
     if not is_named or (slash and not (name and known)):
         raise ValueError(
-            f"a resource is SERVICE.ENDPOINT, or one of {', '.join(OPERATIONS)} followed by "
-            f"/NAME; got {pattern!r}"
+            f"invalid resource {pattern!r}: expected SERVICE.ENDPOINT or OPERATION/NAME, where "
+            f"OPERATION is one of {', '.join(OPERATIONS)}"
         )
     if operation.startswith("config.") and "." in name:
         raise ValueError(
@@ -379,16 +382,18 @@ class acting_as:
                 "an acting_as object can be entered only once, because its identity ends with its "
                 "block; call acting_as(identity) again for each block"
             )
-        # The context holds this object rather than the identity, so that `_end` reaches every copy.
+        # Store this object in the context instead of the identity, so that `_end` also affects
+        # copies of the context.
         self._token = _acting.set(None if self._identity is None else self)
 
     def __exit__(self, *_: object) -> None:
         self._end()
-        with suppress(ValueError):  # The block may end in another context, as in FastAPI's threads.
+        # The block may exit in a different context, as with FastAPI's thread pool.
+        with suppress(ValueError):
             _acting.reset(self._token)
 
     def _end(self) -> None:
-        """End the identity in every context that has inherited it."""
+        """Clear the identity in every context that has inherited it."""
         self._identity = None
 
 
@@ -407,7 +412,7 @@ def has_user() -> bool:
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
-"""Set while an admin operation runs. When it is unset, the application acts as itself."""
+"""The caller of the current admin operation, or None if the application is acting for itself."""
 
 
 async def _unverified(token: str) -> Identity:
@@ -426,7 +431,7 @@ class Authorizer:
     """Authorizes requests from other nodes and from this node's own application.
 
     Args:
-        source: The name of the first service of this process.
+        source: The name of this process's primary service.
         observe: Called with each `AccessDenied` event.
     """
 
@@ -437,7 +442,7 @@ class Authorizer:
         self.policy = CompiledPolicy()
         self.mode: EnforcementMode = "off"
         self.is_known = True
-        """Whether this node has loaded the policy, which a new node does when it joins."""
+        """Whether this node has loaded the policy. A new node loads it while joining."""
         self.learn: Callable[[float], Awaitable[None]] = _already_loaded
         """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
@@ -447,14 +452,15 @@ class Authorizer:
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
         """Verifies a token and returns its identity."""
         self.guards_data = False
-        """Whether any rule covers data. Features check this flag first, as a fast path."""
+        """Whether any rule covers a data operation. Features check this first as a fast path."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
         self.renewed: Callable[[str, float], Awaitable[str]] = _not_renewed
-        """Waits until a deadline for this service to replace a rejected token. Returns the new
-        token, or an empty string if there is none.
+        """Waits for this service to renew a rejected token.
+
+        It returns the new token, or an empty string if none is available by the deadline.
         """
 
     def replace(self, rules: Iterable[Rule], mode: EnforcementMode) -> None:
@@ -470,7 +476,7 @@ class Authorizer:
             callback()
 
     def actor(self) -> str:
-        """Return the name to audit: the account running an admin operation, or this service."""
+        """Return the actor for the audit log: the admin operation's account, or this service."""
         acting = actor.get()
         if acting is None:
             return self.source
@@ -643,11 +649,11 @@ class Authorizer:
         if scope is not None:
             raise UnauthorizedError(
                 f"{resource}: {who} may not do this: its token lacks the scope {scope!r}; ask an "
-                "administrator for it"
+                "administrator to grant it"
             )
         options = f" --account {name}" * bool(name) + f" --source {source}" * bool(source)
         raise UnauthorizedError(
-            f"{resource}: {who} may not do this; ask for a scope or a rule "
+            f"{resource}: {who} may not do this; ask an administrator to grant access "
             f"(`microos policy explain {resource}{options}`)"
         )
 
@@ -660,8 +666,8 @@ class Authorizer:
         """Return the token to send with a call to `service`, or an empty string."""
         identity = current_identity()
         if identity is None:
-            # Admin operations and tasks that outlive their user's request must not get this node's
-            # privileges.
+            # Admin operations, and tasks that outlive their user's request, must not inherit the
+            # service account's privileges.
             identity = self.own if actor.get() is None and not has_user() else None
         elif identity.audience and service not in identity.audience:
             # Users choose their token's audience, so falling back to the service's token here would

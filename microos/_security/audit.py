@@ -1,7 +1,7 @@
-"""The audit log: one record type, and the bounded trail in which a state machine keeps its records.
+"""The audit log's record type, and the bounded trail that state machines store records in.
 
-Each record is stored with a hash of itself and its predecessor's hash, so restoring a snapshot
-detects records that were altered or removed from the middle of a trail.
+The records form a hash chain, so restoring a snapshot detects any that were altered or removed from
+the middle of a trail.
 """
 
 from collections import deque
@@ -40,9 +40,9 @@ class AuditRecord(msgspec.Struct, frozen=True, gc=False):
     target: str
     """The name of the affected account, rule, key, machine or document."""
     details: str
-    """What changed. For a config document, this is the reason that its author gave."""
+    """A description of the change. For a config document, this is the author's stated reason."""
     revision: int
-    """The position of the change in the replicated log, which orders all records."""
+    """The change's position in the Raft log, which defines a total order of all records."""
     namespace: str = ""
     """The namespace of a config document; empty for other targets."""
     version: int = 0
@@ -103,16 +103,16 @@ class AuditTrail:
         return map(_HashedRecord.record, reversed(tuple(self._entries)))
 
     def snapshot(self) -> AuditSnapshot:
-        """Return the state from which an equal trail can be created."""
+        """Return a snapshot from which this trail can be restored."""
         return AuditSnapshot(self._start, tuple(self._entries))
 
     def check(self) -> None:
-        """Assert the bound and verify the hash chain."""
+        """Assert that the trail is within its size limit, and verify the hash chain."""
         assert len(self._entries) <= self._limit
         AuditTrail(self._limit, self.snapshot())
 
 
 def newest_first(trails: Iterable[AuditTrail], limit: int) -> tuple[AuditRecord, ...]:
-    """Return the latest `limit` records of several trails."""
+    """Merge several trails and return the latest `limit` records, newest first."""
     records = merge(*map(reversed, trails), key=lambda record: -record.revision)
     return tuple(islice(records, limit))

@@ -264,11 +264,11 @@ class ReplayWindows:
         return sender in self._windows
 
     def begin(self, sender: BootId, counter: int, recent: int) -> None:
-        """Open a window for a sender, evicting the least recently active one if necessary.
+        """Open a replay window for a sender, evicting the least recently active sender if needed.
 
         Args:
             counter: The counter of a packet that is known to be fresh.
-            recent: How many counters below it are still acceptable. Older ones count as replays.
+            recent: The number of counters below `counter` to accept. Older ones count as replays.
         """
         assert 0 <= recent < limits.REPLAY_WINDOW
         if sender not in self._windows and len(self._windows) >= limits.SENDERS_MAX:
@@ -287,7 +287,8 @@ class ReplayWindows:
         if age >= 0:
             self._windows[sender] = (top, taken | 1 << age)
         else:
-            # A jump beyond the window clears it. Shifting by the jump would need unbounded memory.
+            # Clear the bitmap if the counter jumps past the window, because an arbitrarily large
+            # shift could exhaust memory.
             kept = taken << -age if -age < limits.REPLAY_WINDOW else 0
             # Reinsert at the end, so that active senders are evicted last.
             self._windows.pop(sender, None)

@@ -162,4 +162,4 @@ def test_the_daemon_exits_with_1_if_its_handover_is_cut_short(
             assert node.wait() == 1
 
     assert "error   microos: node.handover_incomplete feature=kv" in node.log_text()
-    assert ("shutdown.drain_timeout (1 s) ran out" if has_limit else "aborted") in node.log_text()
+    assert ("shutdown.drain_timeout (1 s) expired" if has_limit else "aborted") in node.log_text()

@@ -79,14 +79,14 @@ KEY_ROTATION_INTERVAL = 24 * 3600.0
 
 
 POLL_INTERVAL = 2.0
-"""Seconds between checks of whether the traffic key must be rotated or fetched."""
+"""Seconds between checks for a traffic key that needs to be rotated or fetched."""
 
 
 COMMIT_TIMEOUT = 1.5
 """Seconds that the admitting node waits for a commit, just short of the handshake timeout."""
 
 REMOVE_AFTER = 600.0
-"""Seconds of absence after which a node without a data directory needs a new token."""
+"""Seconds a node without a data directory may be offline before it needs a new join token."""
 
 
 class RevocationApplied(msgspec.Struct, frozen=True):
@@ -137,7 +137,7 @@ class AdmissionController:
         return self.registry.key_time + KEY_ROTATION_INTERVAL
 
     def on_event(self, event: object) -> None:
-        """React to a registry change by adopting any new keys and disconnecting revoked members."""
+        """Apply a registry change: adopt any new keys and disconnect revoked members."""
         version = self.keys.secrets.version
         self.keys.apply_registry()
         for member in self.keys.members.values():
@@ -166,10 +166,10 @@ class AdmissionController:
         """Issue a new join token.
 
         Args:
-            services: The services that the new members may announce. If empty, they may announce
-                any.
+            services: The services that the new members may announce. An empty collection allows all
+                services.
             ttl: Seconds until the token expires.
-            uses: How many machines can join with the token.
+            uses: The number of machines that can join with the token.
         """
         if self._must_register():
             await self._register()
@@ -187,12 +187,13 @@ class AdmissionController:
         """Revoke the member with the given name or ID.
 
         Raises:
-            ConflictError: Unless exactly one member matches.
-            UnavailableError: If too few voters would remain.
+            ConflictError: If no member matches, or more than one does.
+            UnavailableError: If the remaining live voters would not form a majority.
         """
         current = self.registry.remaining()
         found = [node_id for node_id, member in current.items() if name in (node_id, member.name)]
-        # A machine that rejoined after log corruption has several IDs but one key.
+        # A machine that rejoined after log corruption is registered under several IDs with the same
+        # key.
         if len({current[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
@@ -210,7 +211,7 @@ class AdmissionController:
 
         Raises:
             ConflictError: If there is no such member (`absent`).
-            UnavailableError: If too few voters would remain.
+            UnavailableError: If the remaining live voters would not form a majority.
         """
         from microos._net.certificates import encrypt_for
 
@@ -278,11 +279,11 @@ class AdmissionController:
             not isinstance(request, AdmissionRequest)
             or request.member.key[:32] != connection.certified_key
         ):
-            raise RemoteProtocolError("expected an admission request that carries its sender's key")
+            raise RemoteProtocolError("expected an admission request with the sender's own key")
         member = request.member
         known = self.keys.members.get(member.node_id)
         if known is None or (request.token and known.key != member.key):
-            # Validate locally first, so that outsiders can't flood the Raft log.
+            # Validate locally first, so that unauthenticated peers can't flood the Raft log.
             if request.token:
                 token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
                 if token is None or not token.uses:
@@ -338,7 +339,7 @@ class AdmissionController:
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
                 self.keys.admission_error = (
-                    ""  # The rejection came from a member that didn't know us yet.
+                    ""  # Any earlier rejection came from a member with a stale registry.
                 )
             with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
@@ -349,7 +350,7 @@ class AdmissionController:
         return 2 * len(alive) > len(voters)
 
     def _has_leader_contact(self) -> bool:
-        # `leader` stays set for a while, even if the leader no longer accepts this node's key.
+        # `leader` remains set for a while after the leader stops accepting this node's key.
         log = self._log
         return (
             log.group.consensus.has_active_leader
@@ -358,7 +359,7 @@ class AdmissionController:
         )
 
     def _long_absent(self) -> set[NodeId]:
-        """Return the nodes without a data directory that died or left over `REMOVE_AFTER` ago."""
+        """Return the diskless nodes that died or left more than `REMOVE_AFTER` seconds ago."""
         members, limit = self._directory, self._clock.now() - REMOVE_AFTER
         views = members.adverts.group()
         return {
@@ -377,11 +378,11 @@ class AdmissionController:
         return [address for address in known + seeds if address != self._me.address]
 
     def _is_key_old(self) -> bool:
-        # A node with a wrong clock may have dated the key in the future.
+        # Clock skew can put the key's creation time in the future.
         return abs(self._clock.wall() - self.registry.key_time) > KEY_ROTATION_INTERVAL
 
     async def _save(self) -> None:
-        """Save the keys. If that fails, perhaps because the disk is full, `run` retries."""
+        """Persist the keys. If the write fails, for example on a full disk, `run` retries it."""
         self._must_save = False
         try:
             await write_small(self._runtime.disk, FILE, encode(self.keys.credentials))
@@ -392,12 +393,13 @@ class AdmissionController:
     def _must_register(self) -> bool:
         """Return whether this node bootstrapped the cluster and isn't registered yet.
 
-        All others were registered when they were admitted, even if the log has not arrived yet.
+        Every other node was registered on admission, even if it hasn't received that Raft log entry
+        yet.
         """
         return not self.registry.key_number and [*self.keys.members] == [self._node]
 
     async def _register(self) -> None:
-        """Register this node with its own key."""
+        """Register this node as the cluster's first member."""
         from microos._net.certificates import encrypt_for
 
         me, key = self._me, self.keys.credentials.cluster.traffic
@@ -426,14 +428,16 @@ class AdmissionController:
                     POLL_INTERVAL / 2,
                 )
             except UnauthorizedError as error:
-                # `unauthenticated` means that we don't know the peer, which may simply be new.
+                # `unauthenticated` means that we don't trust the peer's key, which is normal if it
+                # joined recently.
                 if error.reason != "unauthenticated":
                     self.keys.admission_error = str(error)
             except UnavailableError:
                 pass
             else:
                 current = self.keys.credentials.cluster
-                # A revoked member may have reported the latest change without the new key.
+                # Compare key numbers too, because a revoked member could have sent us the latest
+                # registry while withholding the new key.
                 if (cluster.changes, cluster.number) > (current.changes, current.number):
                     self.keys.admission_error = ""
                     self.keys.adopt(cluster)

@@ -47,17 +47,17 @@ REJECTIONS = {
     "revoked": "this node was revoked from the cluster; to admit the machine again, use an empty "
     "data directory",
     "identity": "another machine has this node's ID; use an empty data directory",
-    "full": "the cluster has too many members",
+    "full": "the cluster has reached its member limit",
     "unregistered": "this node is not a member of the cluster; use an empty data directory",
 }
-"""The error message for each reason that admission can be denied."""
+"""Maps each admission rejection reason to its error message."""
 
 
 class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     """A member's keys, as stored in the `member` file."""
 
     private: bytes
-    """The private half of the member's `MemberKey`."""
+    """The private key of the member's `MemberKey` pair."""
     cluster: AdmissionResponse = AdmissionResponse((bytes(32),), 0, bytes(32), 0, ())
     """The cluster's keys. Their `number` is 0 until the node has been admitted."""
 
@@ -91,7 +91,7 @@ async def obtain_credentials(
         The credentials, or None if the cluster doesn't use join tokens.
 
     Raises:
-        StorageError: If the data directory belongs to a cluster with the other admission mode.
+        StorageError: If the data directory belongs to a cluster with a different admission mode.
         UnauthorizedError: If the join token is rejected.
         UnavailableError: If the node that issued the token doesn't respond.
     """
@@ -107,7 +107,7 @@ async def obtain_credentials(
         raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
     from microos._net.certificates import MemberKey
 
-    # Save the key first, so that a retry after a lost response presents the same one.
+    # Persist the private key first, so that a retry after a lost response uses the same key.
     await write_small(runtime.disk, FILE, encode(saved))
     me = RegisteredMember(node_id, name, MemberKey(saved.private).public, address)
     if settings.join_token is None:
@@ -192,7 +192,7 @@ async def request_admission(
 def admission_tls(
     runtime: Runtime, label: str, node_id: NodeId, private: bytes
 ) -> TlsSessionFactory:
-    """Return a TLS context whose certificates prove nothing but possession of a key."""
+    """Return a TLS context whose certificates only prove possession of a private key."""
     from microos._net.tls import TlsContext  # Loads OpenSSL.
 
     known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()

@@ -1,7 +1,7 @@
-"""The keys of a cluster with join tokens, and the registered keys of its members.
+"""Holds the cluster's keys and its members' public keys when join tokens are in use.
 
-The transport authenticates every link and every gossip announcement against these keys.
-`admission.py` changes them.
+The transport authenticates every link and every gossip announcement against these keys. Key
+rotation is implemented in `admission.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from microos._security.access import AccessDenied
 from microos._security.keyring import DecryptionError, Keyring, key_id
 
 SWITCH_AFTER = 0.5
-"""Seconds before a node starts encrypting with a new traffic key, so that others can catch up."""
+"""Seconds to delay encrypting with a new traffic key, so that other nodes can receive it first."""
 
 OLD_KEY_RETENTION = 1.5
 """Seconds for which the previous traffic key is still accepted."""
@@ -63,14 +63,14 @@ class ClusterKeys:
         self.own_key = MemberKey(credentials.private)
         self.registry = MemberRegistry()
         self.traffic = Keyring((credentials.cluster.traffic,), label)
-        """Encrypts datagrams, and signs this node's certificate."""
+        """The keyring that encrypts datagrams and signs this node's certificate."""
         self.secrets = Keyring(credentials.cluster.secrets, label)
-        """Encrypts stored values and backups."""
+        """The keyring that encrypts stored values and backups."""
         self.members: Mapping[NodeId, RegisteredMember]
         """All members, including revoked ones."""
         self._learn_members()
         self.admission_error = ""
-        """Why the cluster no longer admits this node."""
+        """The reason that the cluster is rejecting this node, or an empty string."""
 
     def rejection_reason(self, hello: Hello, key: bytes) -> str:
         """Return the reason to reject a peer, or an empty string.
@@ -135,7 +135,7 @@ class ClusterKeys:
         self._learn_members()
 
     def adopt(self, cluster: AdmissionResponse) -> None:
-        """Adopt the keys and members that another member has sent."""
+        """Adopt the keys and the member list from another member's admission response."""
         self._replace_key(cluster)
         self._learn_members()
 

@@ -42,16 +42,16 @@ _Copies = Annotated[dict[NodeId, bytes], msgspec.Meta(max_length=limits.REGISTER
 
 
 class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
-    """What the cluster stores about a join token."""
+    """The cluster's record of a join token."""
 
     digest: _Digest
     """The SHA-256 hash of the token's secret."""
     services: _Services
-    """The services that members admitted with this token may announce. Empty means any."""
+    """The services that members admitted with this token may announce. Empty allows all."""
     expires_at: int
-    """The expiry, in microseconds of log time."""
+    """The expiration time, in microseconds of log time."""
     uses: int
-    """How many more machines can join with this token."""
+    """The number of times that the token can still be used."""
 
     def is_valid(self, now: int) -> bool:
         return self.uses > 0 and now < self.expires_at
@@ -93,7 +93,7 @@ class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     about: AuditContext
     number: int
-    """The sequence number of the new key, which must be the next one."""
+    """The new key's sequence number, which must be one higher than the current key's."""
     copies: _Copies
     """The new key, encrypted for each remaining member."""
     secrets: _Secrets
@@ -102,7 +102,7 @@ class RotateTrafficKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class RemoveMembers(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Remove members that cannot return, because their keys were only in memory."""
+    """Remove members that can never rejoin because their keys were not persisted."""
 
     nodes: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
 
@@ -139,9 +139,9 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
 
     def __init__(self) -> None:
         self.members: dict[NodeId, RegisteredMember] = {}
-        """Revoked members are kept, so that they can be told why they are rejected."""
+        """Members by node ID. Revoked ones are retained for accurate error messages."""
         self.tokens: dict[bytes, JoinTokenRecord] = {}
-        """Keyed by digest. Spent and expired tokens are kept for a while, for the same reason."""
+        """Tokens by digest. Spent and expired ones are retained for accurate error messages."""
         self.key_number = 0
         """The sequence number of the traffic key, or 0 until the first member is registered."""
         self.key_time = 0
@@ -158,7 +158,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         """Recent token creations, admissions, revocations and key rotations."""
 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
-        """Return the unrevoked members, omitting `without` and that machine's former IDs."""
+        """Return the members that aren't revoked, excluding `without` and its former node IDs."""
         omitted = self.members.get(NodeId(without))
         key = omitted.key if omitted is not None else b""
         return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
@@ -245,7 +245,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         while len(current) > limits.REGISTERED_MAX or len(encode(current)) > limits.REGISTERED_SIZE:
             oldest = min(current, key=lambda each: each.revoked or inf)
             if not oldest.revoked:
-                raise _denial("full", f"{len(self.members)} members are registered")
+                raise _denial("full", f"the member registry is full ({len(self.members)} members)")
             current.remove(oldest)
         self.members = {each.node_id: each for each in current}
 
@@ -254,12 +254,12 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if command.revoked not in ("", *self.members):
             raise ConflictError(f"{command.revoked} is not a member", reason="absent")
         if not remaining:
-            raise RejectedError("the last member must remain")
+            raise RejectedError("cannot revoke the last member of the cluster")
         if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
             raise ConflictError("the members have changed; try again")
         about = command.about
         if command.revoked:
-            self.tokens.clear()  # The member may have created some for itself.
+            self.tokens.clear()  # The revoked member may have issued tokens for itself.
             name = self.members[NodeId(command.revoked)].name
             self._log(about, "revoke machine", name, command.revoked)
         else:
@@ -293,7 +293,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         assert len(self.members) <= limits.REGISTERED_MAX
         assert len(self.tokens) <= limits.JOIN_TOKENS_MAX
         assert bool(self.key_number) == bool(self.members)
-        # Members that joined after the last rotation have no copy; they got the key on admission.
+        # Members that joined after the last rotation received the key on admission, so they have no
+        # entry in `copies`.
         assert self.copies.keys() <= self.members.keys()
         assert all(token.uses >= 0 for token in self.tokens.values())
 
@@ -303,5 +304,5 @@ def _denial(reason: str, message: str) -> UnauthorizedError:
 
 
 def _unix_time(about: AuditContext) -> int:
-    """Return a command's Unix time in whole seconds, and at least 1."""
+    """Return a command's Unix time in whole seconds, clamped to a minimum of 1."""
     return max(1, about.time // 1000)

@@ -25,8 +25,8 @@ class CallStreams:
     """Transfers the items of streaming calls, using a separate call for each batch.
 
     Args:
-        post: `CallDriver.post`.
-        pump: Carries out the pending effects of a peer's connection.
+        post: The function that starts a call (`CallDriver.post`).
+        pump: Executes the pending effects of a peer's connection.
     """
 
     _clock: Clock
@@ -39,7 +39,7 @@ class CallStreams:
         streams: CallerStreams,
         post: Callable[..., Callable[[], None]],
     ) -> ResponseFrame:
-        """Make one attempt at a call, transferring its items while it is in flight.
+        """Perform one attempt of a streaming call, transferring items while it is in flight.
 
         Args:
             post: `CallDriver.post`, with every argument bound except `done` and `on_start`.
@@ -79,7 +79,8 @@ class CallStreams:
                 waiter.settle(error)
 
         def done(outcome: Outcome) -> None:
-            # Disconnect now, before a pull can fail because the callee has forgotten the call.
+            # Disconnect immediately, because the callee has discarded the call's state and further
+            # pull requests would fail.
             disconnect()
             if not waiter.is_settled:
                 waiter.settle(outcome)
@@ -91,7 +92,7 @@ class CallStreams:
             disconnect()
 
     def of_handler(self, peer: CallPeer, id: int) -> HandlerStreams | None:
-        """Return the streams of an incoming call, if it has any."""
+        """Return the streams of an incoming call, or None if it isn't a streaming call."""
         results = peer.streams.get((False, id))
         if results is None:
             return None
@@ -131,7 +132,7 @@ class CallStreams:
         timeout: float,
         done: Callable[[Outcome], None],
     ) -> Callable[[], None]:
-        """Request the next items of a stream from the other end of its call."""
+        """Request the next batch of a stream's items from the producer."""
         body = encode(PullRequest(call, from_caller, position))
         deadline = self._clock.now() + timeout
         return self._post(peer.node_id, endpoint, body, deadline, done, peer=peer)

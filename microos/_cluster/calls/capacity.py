@@ -1,4 +1,4 @@
-"""A concurrency limit with a FIFO queue, in which each caller waits until its own deadline."""
+"""A concurrency limiter with a FIFO wait queue and per-caller deadlines."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ class WeightedSemaphore:
         self._timeouts = 0
 
     async def acquire(self, deadline: float, units: int = 1) -> None:
-        """Acquire `units`, waiting if necessary. This is a checkpoint only if it waits.
+        """Acquire `units`, blocking if necessary. This is a trio checkpoint only if it blocks.
 
-        A request for more than the total is granted once no other units are held.
+        A request that exceeds the total capacity is granted once no other units are held.
 
         Raises:
-            OverloadedError: If the deadline passes first.
+            OverloadedError: If the deadline expires before the units are available.
         """
         if not self._waiting and self._fits(units):
             self.used += units
@@ -56,7 +56,7 @@ class WeightedSemaphore:
             raise
 
     def release(self, units: int = 1) -> None:
-        """Release `units`, and grant them to the callers that have waited longest."""
+        """Release `units`, and wake waiting callers in FIFO order."""
         self.used -= units
         waiting = self._waiting
         while waiting and self._fits(next(iter(waiting.values()))):
@@ -68,6 +68,6 @@ class WeightedSemaphore:
         return self.used + units <= self._total or not self.used
 
     def statistics(self) -> QueueStatistics:
-        """Return the queue's statistics, in which callers that timed out count as drops."""
+        """Return the queue's statistics. Callers that timed out are counted as drops."""
         size = self.used + len(self._waiting)
         return QueueStatistics(self._name, size, self._total, "wait", self._timeouts)

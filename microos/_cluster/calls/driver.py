@@ -59,7 +59,7 @@ Send = Callable[[NodeId, Sequence[bytes]], int]
 
 
 BATCH_THRESHOLD = 4
-"""Calls are batched until the end of the loop iteration only when more than this are in flight."""
+"""Calls are batched per event loop iteration only when more than this many are in flight."""
 
 BATCH_SIZE_MAX = 16
 """A batch is flushed early at this size, so that the peer doesn't sit idle."""
@@ -70,9 +70,9 @@ class CallDriver:
 
     Args:
         send: Passes frames to the links.
-        is_backlogged: Returns whether earlier frames for a node are still unwritten. If so, it
-            calls its second argument once they have been written.
-        on_error: Called with internal errors, each of which caused one message to be dropped.
+        is_backlogged: Returns whether earlier frames for a node are still waiting to be written. If
+            so, it invokes the given callback once the backlog has been flushed.
+        on_error: Called when an internal error causes a message to be dropped.
         name_of: Returns a node's display name.
     """
 
@@ -108,7 +108,7 @@ class CallDriver:
         self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
 
     def open(self, me: NodeId, service: str = "") -> None:
-        """Set this node's ID and first service, and create the loopback connection."""
+        """Set this node's ID and primary service, and create the loopback connection."""
         here, there = (CallPeer(me, self._ids, self._arriving) for _ in range(2))
         for end in (here, there):
             end.connection = RpcConnection(self._ids, self._arriving, same_clock=True)
@@ -221,14 +221,14 @@ class CallDriver:
         streams: CallerStreams | None = None,
         fail_if_peer_dead: FailIfPeerDead = True,
     ) -> Awaitable[ResponseFrame]:
-        """Make one attempt at calling a node, and return an awaitable for the response.
+        """Perform one attempt of a call to a node, and return an awaitable for the response.
 
         Args:
             streams: The streams to transfer while the call is in flight.
 
         Raises:
-            MicroosError: If the callee raised it or the attempt failed. The error carries the load
-                that the callee reported.
+            MicroosError: If the handler raised this error or the attempt failed. The error includes
+                the callee's load report.
         """
         if streams is not None:
             post = partial(
@@ -266,7 +266,7 @@ class CallDriver:
     # Links.
 
     def receive(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
-        """Process a batch of frames, and send any immediate responses as one batch too.
+        """Process a batch of incoming frames, and send any inline responses as a single batch.
 
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
@@ -280,7 +280,7 @@ class CallDriver:
             self._pump(peer)
 
     def service_of(self, node_id: NodeId) -> str:
-        """Return the first service that a peer declared on its link, or an empty string."""
+        """Return the primary service from a peer's link handshake, or an empty string."""
         peer = self._peers.get(node_id)
         return "" if peer is None else peer.service
 
@@ -291,7 +291,7 @@ class CallDriver:
         peer.early.clear()
 
     def link_lost(self, node_id: NodeId, boot: BootId) -> None:
-        """Fail the calls to the process as uncertain, and cancel the handlers serving it."""
+        """Fail outgoing calls to the peer with `UncertainError`, and cancel its incoming calls."""
         peer = self._peers.get(node_id)
         if peer is None or peer.boot != boot:
             return
@@ -304,7 +304,8 @@ class CallDriver:
     def died(self, node_id: NodeId) -> None:
         """Fail the calls to a node that gossip has declared dead, subject to `FailIfPeerDead`.
 
-        The node may only be busy, so its link stays open and the handlers serving it keep running.
+        The node may just be overloaded, so its link is left open and the handlers for its calls
+        continue to run.
         """
         peer = self._peers.get(node_id)
         if peer is None or not peer.linked:
@@ -325,7 +326,7 @@ class CallDriver:
         self._pump(peer)
 
     def dial_failed(self, node_id: NodeId, reason: str) -> None:
-        """Fail the calls that were waiting for the link, none of which has been sent."""
+        """Fail the calls that were queued while dialing. None of them has been sent."""
         peer = self._peers.get(node_id)
         if peer is None or peer.linked:
             return
@@ -342,11 +343,11 @@ class CallDriver:
         )
 
     def _peer_of(self, node_id: NodeId, boot: BootId) -> CallPeer:
-        """Return the peer for a process, failing any calls to the node's previous process."""
+        """Return the `CallPeer` for a process, failing any calls made before its node restarted."""
         peer = self._peers.get(node_id)
         if peer is not None and peer.boot is not None and peer.boot != boot:
-            # Forget it first: the callbacks of failed calls may call the node again, and nothing
-            # would ever complete or expire a call on a peer that has been replaced.
+            # Remove the old peer first. Failure callbacks may call the node again, and a call added
+            # to the old peer would never complete or time out.
             del self._peers[node_id]
             peer.connection.end()
             self._pump(peer)
@@ -359,10 +360,10 @@ class CallDriver:
     # Pumping connections.
 
     def _pump(self, peer: CallPeer) -> None:
-        """Carry out a connection's effects until none remain.
+        """Execute a connection's pending effects until none remain.
 
-        An exception drops only the message that caused it, because tasks are waiting for the other
-        effects and nothing else would wake them.
+        If one effect raises an exception, the others are still executed, because the tasks waiting
+        on them would otherwise hang.
         """
         if peer.pumping:
             return
@@ -413,15 +414,15 @@ class CallDriver:
         return was_blocked or len(peer.deferred) < count
 
     def _deliver(self, peer: CallPeer, event: Event) -> None:
-        """Deliver a connection event to the caller or handler that it concerns."""
+        """Dispatch a connection event to the corresponding caller or handler."""
         match event:
             case ResponseFrame():
                 pending = peer.waiting.pop(event.id, None)
                 if pending is not None:
                     pending.done(event)
             case CallArrived():
-                # A local call arrives in its caller's context, and the handler must not inherit
-                # the privileges of an account that is running an admin operation there.
+                # A local call is delivered in the caller's context. Clear the actor so that the
+                # handler doesn't inherit the privileges of an admin operation in progress.
                 before = None if actor.get() is None else actor.set(None)
                 try:
                     self._arrived(peer, event)
@@ -443,12 +444,14 @@ class CallDriver:
                     scope.cancel()
                 reader = peer.readers.pop(event.id, None)
                 if reader is not None:
-                    reader.end(_caller_disconnected(event.id))  # The handler may be shielded.
+                    # A shielded handler won't see the cancellation.
+                    reader.end(_caller_disconnected(event.id))
 
     def _pump_soon(self, peer: CallPeer) -> None:
-        """Pump immediately or, under load, once at the end of this event loop iteration."""
+        """Pump the connection now or, under load, at the end of this event loop iteration."""
         peer.gathered += 1
-        # A finished handler has left `scopes`, but its call counts until the response is sent.
+        # Include `gathered`: a finished handler is no longer in `scopes`, but its call is in flight
+        # until the response is sent.
         in_flight = len(peer.waiting) + len(peer.scopes) + peer.gathered
         if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)
@@ -476,7 +479,7 @@ class CallDriver:
         if not peer.linked:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
-            reason = "its address is unknown, or a dial has just failed"
+            reason = "its address is unknown, or a recent connection attempt failed"
             peer.connection.unsent(frame, self._unreachable(peer.node_id, reason))
 
     def _wake(self) -> None:
@@ -538,7 +541,8 @@ class CallDriver:
     async def drain(self, until: float) -> None:
         """Stop accepting calls, and wait for running handlers to finish and send their responses.
 
-        Handlers of calls are cancelled at `until`. Other handlers may run until the node exits.
+        RPC handlers that are still running at `until` are cancelled. Handlers that were started
+        outside a call may run until the node exits.
         """
         self.handlers.draining = True
         with self._clock.timeout_at(until):

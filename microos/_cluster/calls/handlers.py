@@ -1,4 +1,4 @@
-"""Runs the handlers of incoming calls in worker tasks, and counts those that are running."""
+"""Runs the handlers of incoming calls in worker tasks, and tracks how many are running."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class HandlerSupervisor:
         self._running: dict[str, int] = {}
         """The number of running handlers of each service."""
         self.workers: TaskPool | None = None
-        """None unless the node is running."""
+        """The worker pool, or None if the node isn't running."""
         self.undrained: dict[str, None] = {}
-        """The endpoints that a stopping node keeps serving."""
+        """The endpoints that continue to be served during shutdown."""
         self.undrained_scopes: set[trio.CancelScope] = set()
-        """The cancel scopes of those endpoints' running handlers."""
+        """The cancel scopes of the running handlers for `undrained` endpoints."""
         self.draining = False
         self.progressed = trio.Event()
-        """Set whenever draining may have finished."""
+        """Set to prompt `CallDriver.drain` to recheck whether draining is complete."""
         self.rejected_count = 0
 
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
@@ -100,7 +100,7 @@ class HandlerSupervisor:
             call_depth.set(min((call.flags >> DEPTH_SHIFT) + 1, limits.RPC_DEPTHS - 1))
         elif call.id:
             peer.streams.pop((False, call.id), None)
-            return  # Cancelled or expired before it started.
+            return  # The call was cancelled or timed out before its handler started.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] = self._running.get(service, 0) + 1
         if call.endpoint in self.undrained:
@@ -141,7 +141,7 @@ class HandlerSupervisor:
                 peer.readers.pop(call.id, None)
             is_awaited = peer.scopes.pop(call.id, None) is not None
         if not is_awaited:
-            return  # Cancelled or expired.
+            return  # The call was cancelled or timed out, so no response is needed.
         took = int((self._clock.now() - started) * 1e6)
         load = LoadReport(left, took, 1, DRAINING if self.draining else 0)
         if failure is not None:
@@ -156,7 +156,7 @@ class HandlerSupervisor:
         """Count a call that was rejected during shutdown, and return the error for it."""
         self.rejected_count += 1
         return UnavailableError(
-            f"{endpoint} was not started: the node is leaving; call another instance",
+            f"{endpoint} was not started: the node is shutting down; call another instance",
             reason="draining",
         )
 

@@ -16,7 +16,7 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 
 class IncomingCall(msgspec.Struct, frozen=True):
-    """The argument that a handler receives."""
+    """The request data that is passed to a handler."""
 
     endpoint: str
     body: bytes
@@ -30,17 +30,18 @@ class IncomingCall(msgspec.Struct, frozen=True):
     span: bytes = b""
     """The caller's span context (see `rpc/messages.py`)."""
     streams: HandlerStreams | None = None
-    """None unless this is a streaming call."""
+    """The call's streams, or None if this isn't a streaming call."""
     source: str = ""
-    """The first service of the calling process, as declared on its link. Empty if it has none, or
-    if the call is part of an admin operation.
+    """The primary service of the calling process, as declared in its link handshake.
+
+    This is empty if the process runs no services, or if the call is part of an admin operation.
     """
     token: str = ""
-    """The token of the account that the call is made for, not yet verified."""
+    """The unverified token of the account on whose behalf the call is made."""
     is_own: bool = False
     """Whether this node started the handler itself, to deliver a message or an event."""
     on_start: Callable[[], object] | None = None
-    """Called in the application's thread when it starts working on the call."""
+    """Called in the application's thread when the handler starts to execute."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):

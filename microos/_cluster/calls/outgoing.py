@@ -15,10 +15,11 @@ from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
 Outcome = ResponseFrame | MicroosError
 
 FailIfPeerDead = bool | Callable[[], bool]
-"""Whether a call fails when gossip declares its callee dead, or a function that decides this later.
+"""Whether to fail a call if gossip declares the callee dead. A callable is evaluated at that point.
 
-Application calls usually stay in flight, because a process that holds the GIL or is suspended looks
-dead but will still respond. Internal requests fail, because they can be retried elsewhere.
+Application calls usually remain in flight, because a process that is suspended or is holding the
+GIL appears dead but will eventually respond. Internal requests fail, because they can be retried on
+another node.
 """
 
 

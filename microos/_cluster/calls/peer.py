@@ -1,4 +1,4 @@
-"""The state that a node keeps for each process with which it exchanges calls."""
+"""Per-peer state for the RPC driver."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class CallPeer:
     def __init__(self, node_id: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
         self.node_id = node_id
         self.boot: BootId | None = None
-        """The peer's boot ID, or None until a link or a frame reveals it."""
+        """The peer's boot ID, or None until it is learned from a link or a frame."""
         self.service = ""
-        """The peer's first service."""
+        """The peer's primary service."""
         self.connection = RpcConnection(ids, arriving)
         self.linked = False
         self.early: list[bytes] = []
-        """Frames queued before the link was up. If the dial fails, we know they were never sent."""
+        """Frames queued before the link was established. They are never sent if the dial fails."""
         self.waiting: dict[int, PendingCall] = {}
         self.scopes: dict[int, trio.CancelScope | None] = {}
         """Each handler's cancel scope by call ID, or None if the handler hasn't started."""
@@ -47,7 +47,7 @@ class CallPeer:
         self.on_sent: dict[int, Callable[[], None]] = {}
         """For each queued streaming call, the callback that starts pulling its results."""
         self.deferred: dict[int, CallArrived] = {}
-        """Incoming calls that start once the caller has read enough earlier responses."""
+        """Incoming calls that are deferred until the caller has read enough earlier responses."""
         self.other: CallPeer | None = None
         """The opposite end of a loopback connection."""
         self.pumping = False
@@ -71,4 +71,4 @@ class DeferredResponder:
 
 
 InlineHandler = Callable[[bytes, NodeId, DeferredResponder], bytes | None]
-"""Takes the body, the caller and a responder. Returns the response, or None to send it later."""
+"""Receives the body, caller ID and responder. Returns the response, or None to respond later."""

@@ -52,7 +52,7 @@ ENDPOINT = ITEMS_PREFIX
 """The endpoint on every node that responds to a `PullRequest` with an `ItemBatch`."""
 
 INTERNAL_ENDPOINT = f"{ITEMS_PREFIX}.internal"
-"""The equivalent for internal streams, which gives them a separate concurrency lane."""
+"""Like `ENDPOINT`, but for internal streams, so that they use a separate concurrency lane."""
 
 PULL_TIMEOUT = Backoff(10.0, 320.0)
 """Seconds before a consumer assumes that its pull request was lost and repeats it. The timeout
@@ -105,7 +105,7 @@ class ItemSender:
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._respond: Callable[[bytes], None] | None = None
-        """Responds to the consumer's outstanding pull request, if there is one."""
+        """The callback that responds to the consumer's outstanding pull request, if any."""
         self._has_ended = False
         self._end_is_sent = False
         """Whether the end of the stream has been sent but not yet acknowledged."""
@@ -143,7 +143,7 @@ class ItemSender:
         self._flush()
 
     def end(self, error: MicroosError | None = None) -> None:
-        """End the stream after the items sent so far, optionally with an error."""
+        """End the stream after the items already queued, optionally with an error."""
         self._has_ended = True
         if error is not None:
             self._failure = error_to_frame(1, error, None)
@@ -178,7 +178,8 @@ class ItemSender:
             self._end_is_sent = False
             self._all_arrived.set()
         if self._all_arrived.is_set():
-            return None  # The response to the main call comes next.
+            # The stream is complete, so only the main call's response remains to be sent.
+            return None
         if not (self._waiting or self._has_ended):
             self._respond = respond
             return None
@@ -222,9 +223,10 @@ class ItemReceiver(Handle, Generic[T]):
         endpoint: The main call's endpoint, for error messages.
         of: The item type.
         decode: Decodes one item in the reader's thread. Defaults to the protocol's decoder.
-        idle: Seconds that items may sit unread before the stream fails.
-        at_caller: Whether this is the caller's end. That stream ends with the main call, whose
-            outcome says whether the producer succeeded, while the handler's has its own end marker.
+        idle: Seconds that buffered items may remain unread before the stream fails.
+        at_caller: Whether the receiver is on the caller's side. If so, the stream ends when the
+            main call does, and the call's outcome indicates whether the producer succeeded. On the
+            handler's side, the stream ends with an explicit marker.
     """
 
     def __init__(
@@ -247,7 +249,7 @@ class ItemReceiver(Handle, Generic[T]):
 
         self._timeouts = 0
         self._pull: PullFunction | None = None
-        """None unless the main call is in flight."""
+        """The function that sends pull requests, or None if the main call isn't in flight."""
         self._end_call: Callable[[MicroosError], None] = do_nothing
         self._is_pulling = False
         self._cancel_request: Callable[[], None] = do_nothing
@@ -265,7 +267,7 @@ class ItemReceiver(Handle, Generic[T]):
         """The error to raise after the last item."""
         self._seen = (0, 0)
         self._seen_at = 0.0
-        """When the reader's progress in `_seen` was first observed, for the idle timeout."""
+        """The time at which `_seen` last changed, used to enforce the idle timeout."""
 
     @property
     def has_started(self) -> bool:
@@ -335,7 +337,7 @@ class ItemReceiver(Handle, Generic[T]):
                 await self._changed.park()
 
     def _open_batch(self, batch: bytes) -> None:
-        """Split a batch into its items, and prefetch the next one."""
+        """Unpack a batch into its items, and prefetch the next batch."""
         try:
             items, is_last, failure = msgspec.structs.astuple(_decode_items(batch))
         except RemoteProtocolError as error:
@@ -365,8 +367,8 @@ class ItemReceiver(Handle, Generic[T]):
             )
         rejection = RejectedError(
             f"{self._endpoint}: the handler declares its stream's items as {declared}, but the "
-            f"caller's item {number} doesn't match: {error}; send what the handler "
-            "declares",
+            f"caller's item {number} doesn't match: {error}; send items of the "
+            "declared type",
             reason="bad_request",
         )
         return mark_as_request_error(rejection)

@@ -18,10 +18,10 @@ from typing import Any
 import trio
 
 IDLE_MAX = 64
-"""The maximum number of idle workers to keep. Any others exit when they run out of jobs."""
+"""The maximum number of idle workers. Surplus workers exit when the queue is empty."""
 
 Job = Callable[..., Coroutine[Any, Any, None]]
-"""A job's first argument is a cancel scope that affects only that job, until it returns."""
+"""An async function whose first argument is a cancel scope dedicated to it while it runs."""
 
 
 class TaskPool:
@@ -60,7 +60,8 @@ class TaskPool:
                 with trio.CancelScope() as scope:
                     while True:
                         if self._jobs:
-                            # Avoid locals, which would keep the arguments alive while idle.
+                            # Avoid local variables, which would keep the job's arguments alive
+                            # while the worker is idle.
                             await self._run(scope, *self._jobs.popleft())
                             if scope.cancel_called:
                                 break  # The next job needs a fresh scope.
@@ -100,5 +101,6 @@ class TaskPool:
                 self._wake_worker()
             try:
                 step, value = running.send, (yield message)
-            except BaseException as error:  # trio throws if the job awaits a foreign awaitable.
+            # trio throws an exception into a job that awaits a non-trio awaitable.
+            except BaseException as error:
                 step, value = running.throw, error

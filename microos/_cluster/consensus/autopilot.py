@@ -1,4 +1,4 @@
-"""Reconfigures the Raft group as nodes join, leave or fail. Only the leader does this.
+"""Lets the leader reconfigure the Raft group as nodes join, leave or fail.
 
 `raft/autopilot.py` computes the next change as a pure function of the leader's view. This module
 calls it periodically and proposes the result.
@@ -56,7 +56,7 @@ class AutopilotDriver:
         self._notified.set()
 
     async def run(self) -> None:
-        """While leading, run the autopilot once per election timeout, or faster during a change."""
+        """Run the autopilot periodically on the leader, and more often during a reconfiguration."""
         while True:
             self._notified = trio.Event()
             if not self.consensus.requests.leads():
@@ -70,7 +70,7 @@ class AutopilotDriver:
                 await self._notified.wait()
 
     def _propose_change(self) -> bool:
-        """Propose the next change, if any, and return whether one is in progress."""
+        """Propose the next configuration change, if any. Return True if a change is in progress."""
         view = self._view()
         change = next_action(view)
         match change:

@@ -1,4 +1,4 @@
-"""Stops a node from submitting commands that are reserved for the leader or for another node."""
+"""Prevents a node from submitting leader-only commands or impersonating another node's session."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class CommandGuard:
     """Validates the commands that arrive from other nodes.
 
     Args:
-        on_foreign: Called with any member that proposes a command in another member's session. Pass
-            None if members have no individual credentials, which allows such proposals.
-        lacks_log: Returns whether a node has announced that it holds no log, in which case other
-            members submit commands on its behalf.
+        on_foreign: Called with the ID of any member that proposes a command in another member's
+            session. If members have no individual credentials, pass None to allow such proposals.
+        lacks_log: Returns whether a node has announced that it has no replica of the Raft log, in
+            which case other members submit commands on its behalf.
     """
 
     def __init__(
@@ -54,11 +54,11 @@ class CommandGuard:
         return ProposeRequest(message.term, own)
 
     def decode_forwarded(self, data: bytes, sender: NodeId) -> LogCommand:
-        """Decode a command that another node has asked this one to submit.
+        """Decode a command that another node has forwarded for submission.
 
         Raises:
-            RejectedError: If only the leader may append the command, or if it belongs to a third
-                node's session, which it would render unusable.
+            RejectedError: If only the leader may append the command, or if the command uses a
+                session that the sender doesn't own, which would leave that session unusable.
         """
         if is_reserved(data):
             raise RejectedError("this command is reserved for the leader")
@@ -70,7 +70,7 @@ class CommandGuard:
         return command
 
     def _may_propose(self, data: bytes, sender: NodeId) -> bool:
-        """Return whether a command's session belongs to its sender or to a node without a log.
+        """Return whether a command's session belongs to the sender or to a client or observer.
 
         Clients and observers submit commands through any member. An observer can already be in the
         Raft configuration while it is still waiting for disk space to create its log.

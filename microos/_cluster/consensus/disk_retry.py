@@ -23,7 +23,7 @@ async def retry_while_full(
     """Return the result of `work`, retrying for as long as the disk is full.
 
     Raises:
-        StorageError: For any reason other than `full`.
+        StorageError: If `work` fails for any reason other than a full disk.
     """
     was_full = False
     while True:

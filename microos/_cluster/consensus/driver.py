@@ -68,13 +68,14 @@ from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import RaftSettings
 
 CALLER_STEPS = 3
-"""Event loop iterations to wait for a caller to follow a result with its next command. Acquiring
-and then releasing a lock takes three.
+"""The number of event loop iterations to wait for a caller to submit a follow-up command.
+
+A caller that acquires a lock and immediately releases it needs three.
 """
 
 
 class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
-    """This node couldn't restore a snapshot from its leader, and has kept its own state."""
+    """This node couldn't restore a snapshot from the leader, so its state is unchanged."""
 
     _logged_as = ("warning", "snapshot_restore_failed")
 
@@ -123,16 +124,16 @@ class RaftDriver:
         self._last_sent: tuple[Message | None, bytes] = None, b""
         """The most recently sent message, and its frame."""
         self._announcements: dict[NodeId, AppendRequest] = {}
-        """For each follower, an append without entries that only carries the commit index."""
+        """For each follower, a deferred empty `AppendRequest` that carries the commit index."""
         self._has_woken_callers = False
-        """Whether local callers have just received results, and may send their next commands."""
+        """Whether local callers have just received results and may submit follow-up commands."""
         self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
-        """Received snapshots that the next turn hands to the core, which accepts at most one."""
+        """Received snapshots to pass to the core in the next turn. It accepts at most one."""
         self._alarm = Alarm(clock, lambda: self.deadline, self._wake)
         self._is_turn_due = True
         self._is_writing = False
         self._is_awake = False
-        """Whether the current task will take the next turn, so that no other needs to be woken."""
+        """Whether the current task will run the next turn, making a wakeup unnecessary."""
         self._idle_workers = trio.lowlevel.ParkingLot()
         self._progress = trio.Event()
         self._nursery: trio.Nursery
@@ -157,11 +158,11 @@ class RaftDriver:
     # Requests.
 
     def process_exited(self, node_id: NodeId, rank: int) -> None:
-        """React to proof that a node's process has exited, by campaigning if it was the leader.
+        """Start an early election if a process that is known to have exited was the leader.
 
         Args:
-            rank: This node's zero-based position among the remaining voters, which staggers their
-                campaigns to avoid a split vote.
+            rank: This node's zero-based position among the remaining voters. It is used to stagger
+                their campaigns and avoid a split vote.
         """
 
         def campaign() -> None:
@@ -174,7 +175,7 @@ class RaftDriver:
             self._clock.call_at(self._clock.now() + 0.005 * rank, campaign)
 
     def change(self, change: ConfigurationChange) -> object:
-        """Propose a configuration change, and return the core's verdict."""
+        """Propose a configuration change, and return the Raft core's result."""
         outcome = self.raft.change(change, self._clock.now())
         self._schedule_turn()
         return outcome
@@ -185,7 +186,7 @@ class RaftDriver:
         self._schedule_turn()
 
     async def end(self) -> None:
-        """Wake all waiters and close the log, once `run` has exited at the end of an epoch."""
+        """Wake all waiters and close the Raft log after `run` exits at the end of an epoch."""
         self.requests.wake_all()
         await self.storage.close()
 
@@ -212,7 +213,7 @@ class RaftDriver:
     # Scheduling.
 
     async def run(self) -> None:
-        """Participate in the group until cancelled, or until the storage fails."""
+        """Participate in the Raft group until cancelled, or until the storage fails."""
         self._check_cluster_version()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -222,16 +223,16 @@ class RaftDriver:
             nursery.start_soon(self._work)
 
     async def _work(self) -> None:
-        """Take turns and persist their output, until the storage fails.
+        """Run turns of the core and persist their output, until the storage fails.
 
-        Two tasks run this loop, so that one can keep taking turns while the other is writing. A
-        batch therefore never has to wait for another task to wake up, either before or after its
+        Two tasks run this loop, so that one can continue processing while the other is writing to
+        disk. A batch therefore never has to wait for a task switch, either before or after its
         write.
         """
         while self.storage.status != "failed":
             if self._is_turn_due:
                 self._take_turn()
-                if self._is_turn_due:  # Applying a long log takes many turns.
+                if self._is_turn_due:  # Applying a large backlog takes many turns.
                     await trio.lowlevel.checkpoint()
             elif self._announcements and not self._has_woken_callers:
                 self.announce()
@@ -258,7 +259,7 @@ class RaftDriver:
                 self._idle_workers.unpark()
 
     def _wake(self) -> None:
-        """Take a turn directly in the timer's task when a deadline expires."""
+        """Run a turn directly in the timer's task when a deadline expires."""
         if not self._is_turn_due:
             self._take_turn()
             if self.storage.unwritten or self._announcements:
@@ -270,7 +271,7 @@ class RaftDriver:
         self._alarm.moved()
 
     def announce(self) -> None:
-        """Send the commit index to the followers that haven't received it with new entries."""
+        """Send the commit index to followers that haven't already received it with new entries."""
         announcements, self._announcements = self._announcements, {}
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
@@ -282,7 +283,8 @@ class RaftDriver:
         now = self._clock.now()
         self.inbox.drain(now)
         if self.storage.compaction is not None:
-            self.storage.compact()  # The core has only just learned that those entries are applied.
+            # Compact only now, once the core has been notified that the entries are applied.
+            self.storage.compact()
         self.requests.propose(now)
         self.requests.retry_reads(now)
         self.raft.wake(now)
@@ -291,7 +293,7 @@ class RaftDriver:
 
     @property
     def deadline(self) -> float:
-        """When the next turn is due on the node's clock, unless input arrives sooner."""
+        """The time of the next scheduled turn, on the node's clock. Input can trigger it sooner."""
         return self.requests.next_retry(self.raft.deadline)
 
     def _perform(self, effects: RaftEffects) -> None:
@@ -358,7 +360,7 @@ class RaftDriver:
         self.storage.snapshot_if_due()
 
     def _check_cluster_version(self) -> None:
-        """Stop this member if later commands may be too new for this version of microos."""
+        """Stop this member if the cluster version is higher than this release supports."""
         cluster_version = self._machines.cluster_version
         if cluster_version > CLUSTER_VERSION:
             self._end(
@@ -375,7 +377,7 @@ class RaftDriver:
     # Storage.
 
     async def write_queued(self) -> None:
-        """Write the queued batches and report them to the core; see `RaftStorage` for errors."""
+        """Write the queued batches and notify the core. Errors propagate from `RaftStorage`."""
         batches = await self.storage.write_queued()
         self._is_awake = True
         for batch in batches:
@@ -383,7 +385,7 @@ class RaftDriver:
         self._is_awake = False
 
     def _end(self, error: Exception) -> None:
-        """Stop this member permanently, because it can no longer persist its promises."""
+        """Stop this member permanently after a storage failure or an unsupported upgrade."""
         reason = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
             reason = f"the storage has failed; repair it and restart the node: {reason}"

@@ -1,4 +1,4 @@
-"""Chooses the member to try next, for requests that any node with a log can serve."""
+"""Selects a member for requests that any replica of the Raft log can serve."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from microos._base.types import NodeId, RandomSource
 
 
 class MemberChooser:
-    """Spreads requests over members at random, and avoids those that have failed recently.
+    """Distributes requests randomly across members, avoiding those that have failed recently.
 
     Args:
-        avoid_for: Seconds after which a failure is forgotten.
+        avoid_for: Seconds for which a member is avoided after a failure.
     """
 
     def __init__(self, clock: Clock, random: RandomSource, avoid_for: float) -> None:
@@ -29,7 +29,7 @@ class MemberChooser:
         return self._failed_at.get(member, -inf) > self._clock.now() - self._avoid_for
 
     def choose(self, members: Sequence[NodeId]) -> NodeId | None:
-        """Return a member that hasn't failed recently, or else the one that failed longest ago."""
+        """Return a random healthy member or, if all have failed, the least recently failed one."""
         failed = self._failed_at = {
             n: at for n, at in self._failed_at.items() if self.is_avoided(n)
         }

@@ -1,4 +1,4 @@
-"""The endpoints and messages through which a member (`streamer.py`) serves its followers."""
+"""The protocol that members (`streamer.py`) use to stream state to clients and observers."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
 
 PROBE = "microos.probe"
-"""Like `BARRIER`, but reuses a confirmation for `PROBE_AGE` seconds."""
+"""Like `BARRIER`, but a quorum confirmation is cached for `PROBE_AGE` seconds."""
 
 MEMBER_TIMEOUT = 2.0
-"""Seconds before a follower abandons a member that is unresponsive, leaderless or removed."""
+"""Seconds before a client fails over from a member that is unresponsive, leaderless or removed."""
 
 PROBE_AGE = 1.0
 """Seconds for which all probes of a member share one read barrier, so that the leader's load
@@ -35,15 +35,16 @@ _Position = Annotated[Index, msgspec.Meta(ge=0)]
 
 
 class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks to resume the stream at a position, which works if the member still has the entries."""
+    """Requests the state stream, resuming at `index` if the member still has those entries."""
 
     cluster: _Cluster = b""
     """The cluster ID, or empty if the client has no state yet."""
     epoch: _Epoch = 0
     index: _Position = Index(0)
     needs_all: bool = False
-    """Set by a node that was added to the group. It receives the state of all machines, after
-    which the stream ends.
+    """Whether to send a full snapshot of all state machines and then end the stream.
+
+    A node requests this after it has been added to the Raft group.
     """
 
 
@@ -56,14 +57,14 @@ class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     data: bytes
     is_last: bool
     mark: SnapshotMark | None = None
-    """Set on the last chunk of a full snapshot (see `needs_all`)."""
+    """The snapshot's position. Only set on the last chunk of a full snapshot (see `needs_all`)."""
 
 
 class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The next entries that the member has applied."""
 
     leader: NodeId
-    """Empty if there is no leader."""
+    """The leader's node ID, or an empty string if there is no leader."""
     entries: tuple[RaftEntry, ...]
 
 
@@ -71,7 +72,7 @@ class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     """The response from `COMMIT`."""
 
     index: Index
-    """The client sees the command's effects once it has applied this entry."""
+    """The log index that the client must apply before the command's effects are visible to it."""
     result: bytes
 
 

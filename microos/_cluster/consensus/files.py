@@ -52,16 +52,14 @@ CLUSTER_FILE = "cluster"
 """The name of the file that records which cluster this node belongs to."""
 
 FIRST_STATE = "first-state"
-"""The file with the initial snapshot of a new epoch. It is removed once the log refers to a
-copy.
-"""
+"""The file that holds a new epoch's initial snapshot, until the Raft log has its own copy."""
 
 REPLAY_BATCH = 16
-"""How many entries to replay before yielding to other tasks."""
+"""The number of entries to replay before yielding to other tasks."""
 
 
 class OpenLog(msgspec.Struct):
-    """A recovered log and the snapshot that it starts from."""
+    """A recovered Raft log and its base snapshot."""
 
     epoch: int
     """The cluster epoch."""
@@ -69,7 +67,7 @@ class OpenLog(msgspec.Struct):
     log: RaftLog
     hard_state: HardState
     snapshot: tuple[bytes, ...]
-    """The machines' state at `log.mark`. Empty if there is no snapshot, and cleared by `replay`."""
+    """The state machine snapshot at `log.mark`, or empty if there is none. `replay` clears it."""
 
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
@@ -109,7 +107,7 @@ class NodeFiles:
         return cls(runtime, found)
 
     async def remembered(self) -> MemberFile | None:
-        """Return the members known before the last stop, or None if they cannot be read."""
+        """Return the member list saved by the previous run, or None if it's missing or corrupt."""
         try:
             data = await read_small(self._disk, "members")
             return None if data is None else _decode_remembered(data)
@@ -118,14 +116,15 @@ class NodeFiles:
             return None
 
     async def recover(self) -> OpenLog | None:
-        """Open the log if this node already has a cluster, or quarantine it if it's corrupt."""
+        """Open the Raft log, quarantining it if corrupt. Return None if there's no cluster yet."""
         identity = self.identity
         if not identity.cluster:
             return None
         data = await read_small(self._disk, CLUSTER_FILE)
         cluster = InitialCluster(id=identity.cluster, epoch=identity.epoch)
         if data is not None and (saved := _decode_cluster(data)).epoch == identity.epoch:
-            cluster = saved  # Otherwise `join` was interrupted before it saved the identity.
+            # The epochs only differ if `join` was interrupted before it saved the identity.
+            cluster = saved
         try:
             return await self._open_log(cluster)
         except CorruptionError as error:
@@ -140,7 +139,8 @@ class NodeFiles:
 
     async def join(self, cluster: InitialCluster) -> OpenLog:
         """Record that this node now belongs to `cluster`, and open its log."""
-        # Write the cluster first, so that a crash after saving the identity can't lose the voters.
+        # Write the cluster file before the identity, so that a crash in between can't lose the list
+        # of initial voters.
         await write_small(self._disk, CLUSTER_FILE, encode(cluster))
         self.identity = msgspec.structs.replace(
             self.identity, cluster=cluster.id, epoch=cluster.epoch
@@ -151,9 +151,9 @@ class NodeFiles:
     async def begin_log(
         self, cluster: InitialCluster, mark: SnapshotMark, state: Sequence[bytes]
     ) -> OpenLog:
-        """Create a log for a former observer, starting from another member's state.
+        """Create a Raft log for a former observer, starting from another member's snapshot.
 
-        This replaces any earlier log, but preserves its term and vote.
+        This replaces any existing log, but preserves its term and vote.
         """
         log = await self.join(cluster)
         before = log.hard_state
@@ -224,13 +224,14 @@ def _new_identity(runtime: Runtime, label: str, cluster: bytes, epoch: int) -> D
 async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMachine:
     """Restore the snapshot, apply all committed entries, and return the state machines.
 
-    Call this before the node joins the group, because a long replay would delay heartbeats. Any
-    events from the machines are discarded, since they happened before the restart.
+    Call this before the node joins the Raft group, because a long replay would delay heartbeats.
+    Events emitted during the replay are discarded, since they predate the restart.
     """
     state = CompositeMachine(log.epoch, machines)
     if log.snapshot:
         state.restore(log.snapshot)
-        log.snapshot = ()  # It may be large, and the running node holds on to `log`.
+        # Free the snapshot, which may be large, because `log` outlives this call.
+        log.snapshot = ()
     committed = min(log.hard_state.commit, log.log.last_index)
     for entry in log.log.slice(Index(state.applied + 1), committed):
         state.apply(entry)

@@ -43,7 +43,7 @@ from microos.raft.entry import Configuration
 
 
 class RaftStatus(NamedTuple):
-    """One node's role and position in the log, for its statistics."""
+    """A node's Raft role and log position, as reported in its statistics."""
 
     role: str
     term: int
@@ -53,12 +53,13 @@ class RaftStatus(NamedTuple):
 
 
 class MemberGroup:
-    """The Raft group, as seen from a node that holds the log.
+    """The Raft group, as seen from a node that stores a replica of the log.
 
     Args:
         machines: The state machines, with all committed entries of `log` applied.
-        caught_up: Set once this node has applied the backlog of entries, whose events are stale.
-        sessions: This node's sessions, if it was an observer until now.
+        caught_up: Set once this node has applied the backlog of entries. Events emitted before then
+            are stale.
+        sessions: The existing sessions to carry over if this node was previously an observer.
     """
 
     def __init__(
@@ -127,7 +128,7 @@ class MemberGroup:
         )
 
     async def run(self) -> None:
-        """Participate in the group until cancelled, or until this node's storage fails."""
+        """Participate in the Raft group until cancelled, or until this node's storage fails."""
         async with trio.open_nursery() as nursery:
             # A sole voter becomes leader immediately, so the sessions' nursery must exist first.
             await nursery.start(self.sessions.run)
@@ -136,10 +137,10 @@ class MemberGroup:
             nursery.cancel_scope.cancel()
 
     async def wait_caught_up(self) -> None:
-        """Wait until this node is in the group and has applied everything committed earlier.
+        """Wait until this node is in the Raft group and has applied all earlier commits.
 
-        By then, a restarted voter counts toward the quorum again, because it is responding to the
-        leader.
+        When this returns, a restarted voter is responding to the leader and counts toward the
+        quorum again.
         """
         while True:
             if self._is_member():
@@ -148,7 +149,8 @@ class MemberGroup:
                     await self._requests.barrier(self._clock.now() + timeout)
                 except NoQuorumError:
                     continue
-                # The entries just applied may have removed this node, if it was away for long.
+                # If this node was offline for a long time, the entries it just applied may have
+                # removed it from the group.
                 if self._is_member():
                     return
             else:
@@ -159,7 +161,7 @@ class MemberGroup:
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader that this node follows, if it knows one."""
+        """The current leader's ID, or None if it is unknown."""
         return self._requests.leader
 
     @property
@@ -242,6 +244,6 @@ def _restore_core(local: LocalNode, log: OpenLog, machines: CompositeMachine) ->
         settings=settings,
         random=local.runtime.random("raft"),
         now=now,
-        # A restarted voter must not break a lease or a vote that it gave before.
+        # A restarted voter must honor any leader lease or vote that it granted before the restart.
         grant_after=now + settings.election_timeout_max / 2 if log.hard_state.term > 1 else -inf,
     )

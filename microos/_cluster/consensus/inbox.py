@@ -25,12 +25,12 @@ from microos.raft.messages import (
 )
 
 LOCAL_SENDER = NodeId("")
-"""The sender of local events."""
+"""The placeholder sender ID for local events."""
 
 
 @dataclass(eq=False, repr=False)
 class RaftInbox:
-    """The messages and local events that the core hasn't seen yet."""
+    """Queues the messages and local events that the Raft core has yet to process."""
 
     _clock: Clock
     _raft: Raft
@@ -69,7 +69,7 @@ class RaftInbox:
             self.post(message, sender)
 
     def deliver(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
-        """Pass an event straight to the core if possible, taking a turn only if necessary."""
+        """Pass an event directly to the core if possible, scheduling a turn only if it's needed."""
         if self._queue or self._storage.status == "failed":
             self.post(item, sender)
             return
@@ -78,7 +78,7 @@ class RaftInbox:
             self._schedule_turn()
 
     def post(self, item: Event, sender: NodeId = LOCAL_SENDER) -> None:
-        """Queue an event for the next turn. Raft resends messages that a full inbox drops."""
+        """Queue an event for the next turn. A full inbox drops messages, which Raft retransmits."""
         if sender and len(self._queue) >= limits.INBOX:
             self._drops += 1
             return

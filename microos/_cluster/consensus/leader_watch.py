@@ -1,7 +1,7 @@
-"""Starts an election early when the leader's process has provably exited.
+"""Starts an election early when the leader's process is known to have exited.
 
-A lost link proves nothing by itself, but a refused connection or a new boot ID at the same address
-does. In that case, a voter doesn't have to wait for its election timeout.
+A lost link is inconclusive, but a refused connection or a new boot ID at the same address proves
+that the process has exited. In that case, a voter doesn't have to wait for its election timeout.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class LeaderWatch:
         if address is None:
             return
         result = await self._links.dial(address, lost.node_id, REDIAL_TIMEOUT)
-        # A different node at that address proves nothing: addresses get swapped and translated.
+        # Finding a different node at that address is inconclusive, because addresses can be
+        # reassigned or translated by NAT.
         has_restarted = result.node_id == lost.node_id and result.boot != lost.boot
         if result.outcome == "refused" or has_restarted:
             others = [v for v in all_voters(self._log.configuration) if v != lost.node_id]

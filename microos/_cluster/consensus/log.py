@@ -1,7 +1,8 @@
-"""The interface that features use to reach the Raft log, whatever this node's role is.
+"""The interface through which features access the Raft log, regardless of this node's role.
 
-The group behind it changes over time (`role.py`). There is none until the node has a cluster, and
-after that it is a `MemberGroup` if the node holds the log, or a `ClientGroup` if it doesn't.
+The underlying group object changes over time (`role.py`). It is None until the node joins a
+cluster. After that, it is a `MemberGroup` if the node stores a log replica, and a `ClientGroup`
+otherwise.
 """
 
 from __future__ import annotations
@@ -53,15 +54,15 @@ class ReplicatedLog:
         self._commits = SpanDurations(
             telemetry.metrics,
             "microos_commit_duration_seconds",
-            "Time to commit a change of config, locks or the ring.",
+            "Time to commit a config, lock or ring change to the Raft log.",
         )
         self._volatile: tuple[object, object, list[str]] = None, None, []
         """The cached inputs and result of `volatile_majority`."""
         self.group: MemberGroup | ClientGroup | None = None
         self.joined = trio.Event()
-        """Set once `group` can be used. Each cluster epoch has a new event."""
+        """Set once `group` is ready for use. The event is replaced in each cluster epoch."""
         self.caught_up = trio.Event()
-        """Set once this node has applied what was committed before it joined the current epoch."""
+        """Set once this node has applied all entries committed before it joined this epoch."""
         self.is_closed = False
 
     # Commands and reads.
@@ -75,9 +76,10 @@ class ReplicatedLog:
         session: NodeSession | None = None,
         at_leader: bool = False,
     ) -> R:
-        """Commit a command exactly once and return its result, or raise the machine's rejection.
+        """Commit a command exactly once and return its result.
 
-        The other arguments and errors are those of `submit`.
+        If the state machine rejects the command, the rejection is raised as an exception. See
+        `submit` for the other arguments and exceptions.
         """
         data = await self.submit(
             machine.number, encode(command), timeout=timeout, session=session, at_leader=at_leader
@@ -110,20 +112,21 @@ class ReplicatedLog:
             sessions = (await self.wait_joined(deadline)).sessions
             if session is None:
                 session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
-            # Without a log, no local disk is involved, and the leader may be out of reach.
+            # Clients and observers don't write to a local log, and may be unable to reach the
+            # leader directly.
             at_leader = at_leader and self.is_local
             return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
 
     async def session(self, ttl: float, *, timeout: float) -> NodeSession:
-        """Return this node's session for leases with the given TTL, and open it if necessary.
+        """Return this node's session for leases with the given TTL, opening one if necessary.
 
-        Both arguments are in seconds. The TTL is raised to at least two election timeouts.
+        Both arguments are in seconds. The TTL is increased to a minimum of two election timeouts.
 
         Raises:
-            NoQuorumError, UncertainError, OverloadedError: If it wasn't opened in time.
+            NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
         deadline = self._clock.now() + timeout
-        # A process whose leases have lapsed because it is hung must not win them back.
+        # A hung process must not reacquire the leases that expired because of the hang.
         with self._clock.timeout_at(deadline) as scope:
             await self._local.runtime.loop.wait_responsive()
         if scope.cancelled_caught:
@@ -138,7 +141,7 @@ class ReplicatedLog:
         """Wait until this node has applied everything committed before the call (read index).
 
         Raises:
-            NoQuorumError: If no majority confirms it in time.
+            NoQuorumError: If a majority doesn't confirm the read index in time.
         """
         deadline = self._clock.now() + timeout
         while True:
@@ -147,33 +150,36 @@ class ReplicatedLog:
                 await group.barrier(deadline)
                 return
             except NoQuorumError:
-                if group is self.group:  # Otherwise this node's role has changed, so try again.
+                # If this node's role has changed, retry with the new group.
+                if group is self.group:
                     raise
 
     async def member_barrier(self, deadline: float) -> None:
-        """Like `barrier`, but also for the machines that only nodes with a log hold.
+        """Like `barrier`, but also covers the members-only state machines.
 
         Raises:
-            NoQuorumError: If no majority confirms it in time, or this node has no log.
+            NoQuorumError: If a majority doesn't confirm the read index in time, or this node has no
+                replica of the Raft log.
         """
         group = await self.wait_joined(deadline)
         if isinstance(group, MemberGroup):
             await group.barrier(deadline)
         if not isinstance(group, MemberGroup) or group is not self.group:
-            raise NoQuorumError("no node with a log is available")
+            raise NoQuorumError("no replica of the Raft log is available")
 
     async def wait_joined(self, deadline: float) -> MemberGroup | ClientGroup:
-        """Wait until this node has a cluster, and return its group.
+        """Wait until this node has joined a cluster, and return its view of the Raft group.
 
         Raises:
-            NoQuorumError: If the deadline passes first, or the node has stopped.
+            NoQuorumError: If the deadline expires first, or the node has stopped.
         """
         if self.is_closed:
             raise NoQuorumError(
                 "the node has stopped; use it inside `async with microos.open(...)`",
                 reason="stopped",
             )
-        if not self.joined.is_set():  # `wait` would yield to all other tasks even if it is set.
+        # Avoid `wait` if possible, because it always yields to the scheduler.
+        if not self.joined.is_set():
             with self._clock.timeout_at(deadline):
                 await self.joined.wait()
         if self.group is None or not self.joined.is_set():
@@ -181,7 +187,7 @@ class ReplicatedLog:
         return self.group
 
     async def wait_member(self, deadline: float) -> MemberGroup:
-        """Like `wait_joined`, but raise `UnavailableError` if this node doesn't hold the log."""
+        """Like `wait_joined`, but raise `UnavailableError` if this node has no log replica."""
         group = await self.wait_joined(deadline)
         if not isinstance(group, MemberGroup):
             others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
@@ -193,27 +199,27 @@ class ReplicatedLog:
 
     @property
     def is_local(self) -> bool:
-        """Whether this node holds a replica of the log, instead of following a node that does."""
+        """Whether this node stores a replica of the Raft log, unlike a client or observer."""
         return not isinstance(self.group, ClientGroup)
 
     @property
     def followed(self) -> NodeId | None:
-        """The node that this one follows, if it has no log itself."""
+        """The member that streams state to this client or observer, or None."""
         return self.group.source if isinstance(self.group, ClientGroup) else None
 
     def until_following_another(self, member: NodeId) -> AbstractContextManager[object]:
-        """Cancel the block if this node starts to follow a member other than `member`."""
+        """Cancel the `with` block if this node starts following a member other than `member`."""
         group = self.group
         return group.requests.open(member) if isinstance(group, ClientGroup) else trio.CancelScope()
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader of the Raft group, if this node knows one."""
+        """The ID of the Raft leader, or None if it is unknown."""
         return self.group.leader if self.group is not None else None
 
     @property
     def has_leader(self) -> bool:
-        """Whether this node follows a leader. If it doesn't, it may lack committed changes."""
+        """Whether a leader is known. If not, this node may be missing committed changes."""
         return self.leader is not None
 
     def leads(self) -> bool:
@@ -222,17 +228,17 @@ class ReplicatedLog:
 
     @property
     def configuration(self) -> Configuration:
-        """The members of the Raft group as applied on this node. It is empty at first."""
+        """The Raft configuration as applied on this node, which is empty until the node joins."""
         return self.group.machines.configuration if self.group is not None else _NO_MEMBERS
 
     def progress(self) -> tuple[int, int]:
-        """Return the last applied index, and the bytes received so far of a newer snapshot."""
+        """Return the last applied index and the bytes received of any incoming snapshot."""
         if not isinstance(self.group, MemberGroup):
             return 0, 0
         return self.group.machines.applied, self.group.snapshots.received
 
     def digest(self) -> tuple[int, int] | None:
-        """Return the applied index and a digest of all machines, or None before there are any.
+        """Return the applied index and a digest of all state machines, or None before joining.
 
         Two nodes with the same index have the same digest. Cost: O(state).
         """
@@ -243,7 +249,7 @@ class ReplicatedLog:
     # Durability.
 
     def is_durable(self) -> bool:
-        """Return whether a member of the Raft group, running or not, has a data directory."""
+        """Return whether any Raft group member has a data directory, even if it's offline."""
         if self._local.settings.data_dir is not None:
             return True
         views = self._members.adverts.group()
@@ -252,9 +258,9 @@ class ReplicatedLog:
         )
 
     def volatile_majority(self) -> list[str]:
-        """Return the names of the voters without a data directory, if every quorum needs one.
+        """Return the names of the diskless voters if every quorum includes at least one of them.
 
-        A commit may then be lost when all nodes stop.
+        In that case, a committed entry can be lost if all nodes stop. Otherwise, the list is empty.
         """
         members, configuration = self._members.all(), self.configuration
         if self._volatile[0] is not members or self._volatile[1] is not configuration:
@@ -266,7 +272,7 @@ class ReplicatedLog:
         return self._volatile[2]
 
     def staying_voters_have_quorum(self) -> bool:
-        """Return whether the log could still commit if every stopping member were gone."""
+        """Return whether a quorum would remain after all stopping members have exited."""
         staying = [member.node_id for member in self._members.staying()]
         return (
             bool(self.configuration.voters) and failure_tolerance(self.configuration, staying) >= 0
@@ -292,15 +298,15 @@ class ReplicatedLog:
         )
 
     def require_cluster_version(self, cluster_version: int, what: str) -> None:
-        """Guard a command or message that older members might not understand.
+        """Check that the cluster version permits a command or message that is new to the protocol.
 
         Args:
-            cluster_version: The version that introduced it (see `raft/sessions.py`).
-            what: Its name, which becomes the subject of the error message.
+            cluster_version: The version that introduced the feature (see `raft/sessions.py`).
+            what: The feature's name, for the error message.
 
         Raises:
-            UnavailableError: If the cluster version is lower. The message names the outdated
-                members.
+            UnavailableError: If the current cluster version is below `cluster_version`. The message
+                lists the outdated members.
         """
         if self.cluster_version < cluster_version:
             older = ", ".join(self.members_below_version(cluster_version))

@@ -1,4 +1,4 @@
-"""The replicated state machines that features register, and the dispatch of their events."""
+"""Registers the features' replicated state machines, and dispatches their events."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ class MachineRegistry:
         self._telemetry = telemetry
         self.all: list[StateMachine] = []
         self.members_only: dict[int, None] = {}
-        """The numbers of the machines that clients and observers don't hold."""
+        """The numbers of the state machines that aren't replicated to clients and observers."""
         self.handlers: dict[int, Callable[[object], None]] = {}
-        """The event handler of each machine, by number."""
+        """Maps each state machine's number to its event handler."""
         self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
         self._on_cluster_replaced: list[Callable[[], None]] = []
 
@@ -31,10 +31,10 @@ class MachineRegistry:
         """Add a replicated state machine.
 
         Args:
-            on_event: Called with the machine's events on this node, in log order.
-            members_only: If true, clients and observers don't replicate the machine and read it
-                through a `MemberQuery` instead. Its command results must not expose the state
-                either.
+            on_event: Called with the state machine's events on this node, in log order.
+            members_only: If true, the state machine isn't replicated to clients and observers,
+                which read it through a `MemberQuery` instead. Its command results must not expose
+                its state either.
         """
         if members_only:
             self.members_only[machine.number] = None

@@ -23,11 +23,11 @@ def explain_unavailability(
     group: Mapping[NodeId, MemberHealth],
     former: Sequence[SavedMember],
 ) -> str:
-    """Describe why the group hasn't responded, and what to do about it.
+    """Describe why the Raft group is unavailable, and how to fix it.
 
     Args:
         group: The autopilot's view of the members.
-        former: The members that this node knew before it restarted.
+        former: The member list that this node saved before it restarted.
     """
     known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
     known |= {member.node_id: member for member in members}
@@ -54,7 +54,7 @@ def explain_unavailability(
         return "; ".join(descriptions)
 
     missing = [node_id for node_id in voters if node_id not in able]
-    # A process that restarts without its data is a new member with the old name.
+    # A process that restarts without its data rejoins as a new member under the same name.
     names = {member.name for member in members if member.state is MemberState.ALIVE}
     replaced = [
         node_id

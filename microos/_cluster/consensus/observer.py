@@ -70,7 +70,7 @@ PROBE_INTERVAL = 2.0
 """Seconds from the start of one probe to the start of the next."""
 
 STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
-"""Within this many seconds of a commit, a client either has the change or knows it is stale."""
+"""The maximum seconds after a commit until a client either applies it or detects staleness."""
 
 FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
@@ -85,12 +85,12 @@ full snapshot.
 
 
 class ClientGroup:
-    """The Raft group, as seen from a client or observer. It has the interface of `MemberGroup`.
+    """The Raft group, as seen from a client or observer, with the same interface as `MemberGroup`.
 
     Args:
         on_cluster: Called with the cluster ID once it is known, and with an empty ID if none of the
             cluster's members remain.
-        sessions: This node's sessions, if it was a member of the group until now.
+        sessions: The existing sessions to carry over if this node was previously a group member.
         begin_log: Called with the last chunk and the full snapshot once this node has been added to
             the group. It returns True to make `run` exit, or False if the disk is full. Clients
             pass None, because they never join the group.
@@ -126,7 +126,7 @@ class ClientGroup:
         self._cluster = b""
         """The ID of the cluster that the state came from."""
         self._is_pinned = False
-        """Whether this client is pinned to its cluster, and so rejects members of others."""
+        """Whether this client is pinned to its cluster and rejects members of other clusters."""
         self.machines = CompositeMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
         )
@@ -135,11 +135,11 @@ class ClientGroup:
         """The member that this client follows."""
         self._following = trio.CancelScope()
         self.requests = CancelScopes()
-        """Requests to members that are cancelled once this client follows a different member."""
+        """The cancel scopes of in-flight requests, which are cancelled on failover."""
         self._needs_snapshot = True
         """Whether the state is missing, or has been corrupted by a faulty member."""
         self.problem = ""
-        """Why following the last member failed."""
+        """The error that caused the most recent failover."""
         self._has_state = trio.Event()
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
@@ -159,7 +159,7 @@ class ClientGroup:
                 member = self._chooser.choose(self._members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
                 if self._is_pinned and is_lost:
-                    # Its members may have restarted without their data, as a new cluster.
+                    # The cluster's members may have lost their data and bootstrapped a new cluster.
                     self._is_pinned = False
                     self._on_cluster(b"")
                 if member is None:
@@ -175,7 +175,8 @@ class ClientGroup:
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source = None
-                # A node that is joining needs the leader to renew its sessions.
+                # A node that is joining the Raft group still needs the leader's ID to renew its
+                # sessions.
                 if not self._is_added:
                     self.leader = None
                 if self._full_snapshot is not None and self._begin_log is not None:
@@ -204,7 +205,8 @@ class ClientGroup:
         Raises:
             MicroosError: If the feed fails.
         """
-        # The first message of the stream may be too large for any timeout, so test the link first.
+        # The stream has no timeout, because its first message can be very large, so probe the
+        # member first.
         started = self._clock.now()
         await self._calls.attempt(member, PROBE, b"", started + MEMBER_TIMEOUT)
         feed = ItemReceiver[FeedResponse](
@@ -245,13 +247,14 @@ class ClientGroup:
     async def _keep_probing(
         self, member: NodeId, started: float, feed: ItemReceiver[FeedResponse]
     ) -> None:
-        """End the feed as soon as the member fails to confirm that our state is current."""
+        """End the feed as soon as the member fails to confirm that our state is up to date."""
         while True:
-            # Align with whole seconds, when an idle process wakes up anyway.
+            # Align with whole seconds to coalesce timer wakeups in an idle process.
             await self._clock.sleep_until(next_second(started + PROBE_INTERVAL - 1.0))
             started = self._clock.now()
             if self.source is None:
-                continue  # A snapshot is arriving, and the state is stale until then.
+                # A snapshot is still being transferred, so the state is already marked stale.
+                continue
             deadline = started + MEMBER_TIMEOUT
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
@@ -375,11 +378,13 @@ class ClientGroup:
                 ):
                     full.append(member)
                     following.cancel()  # This member's disk is full, so follow another one.
-                elif not is_sent:  # Otherwise the earlier attempt may still commit.
+                elif not is_sent:  # Once sent, an earlier attempt may still commit.
                     raise
             if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                 if is_sent:
-                    raise UncertainError(f"sent, but no response arrived in time: {self.reason()}")
+                    raise UncertainError(
+                        f"the command was sent, but no response arrived in time: {self.reason()}"
+                    )
                 raise NoQuorumError(f"not sent: {self.reason()}")
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if not await self._wait_applied(committed.index, deadline):
@@ -392,7 +397,7 @@ class ClientGroup:
         """Wait until all earlier commits are applied locally, and return the read index.
 
         Raises:
-            NoQuorumError: If no member confirms it in time.
+            NoQuorumError: If no member confirms the read index in time.
         """
         while True:
             try:
@@ -416,7 +421,7 @@ class ClientGroup:
             until = min(deadline, give_up_at)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
         except MicroosError as error:
-            # A call that only waited behind this node's own calls says nothing about the member.
+            # Don't blame the member if the call timed out in this node's own queue.
             if self._clock.now() >= give_up_at and not isinstance(error, OverloadedError):
                 following.cancel()  # This member is unresponsive, so follow another one.
             raise
@@ -424,7 +429,7 @@ class ClientGroup:
             self._in_flight -= 1
 
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
-        """Wait until an entry is visible to local reads, and return False on timeout."""
+        """Wait until an entry is visible to local reads. Return False if the deadline expires."""
         following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
         while self.machines.applied < index:
             if self._has_ended:

@@ -1,13 +1,13 @@
-"""Linearizable reads of replicated state that only the nodes with a log hold.
+"""Linearizable reads of state that isn't replicated to clients and observers.
 
     node with a log     query ─▶ read barrier ─▶ its own state machine
     client, observer    query ─▶ call to a member ─▶ read barrier ─▶ the member's state machine
-                                   └─ error or timeout ─▶ the next member
+                                        └─ error or timeout ─▶ the next member
 
-A state machine that is registered with `members_only=True` stays out of the snapshots and commands
-that clients and observers receive. They change it with `kernel.log.execute`, like any other
-machine, and read it through a `MemberQuery`. A member that can't confirm its own state, for example
-because its disk is full, falls back to the others in the same way.
+A state machine that is registered with `members_only=True` is omitted from the snapshots and
+commands that clients and observers receive. They modify it with `kernel.log.execute`, like any
+other state machine, and read it through a `MemberQuery`. A member that can't confirm that its own
+state is current, for example because its disk is full, also forwards its queries to other members.
 """
 
 from __future__ import annotations
@@ -30,15 +30,17 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 
 MEMBER_TIMEOUTS = Backoff(1.0, inf)
-"""Seconds to wait for the first member. The timeout doubles after each one that doesn't respond, so
-that a large response can still get through a slow link.
+"""Seconds to wait for a member's response.
+
+The timeout doubles each time it expires, so that a large response can still be transferred over a
+slow link.
 """
 
 RETRY_DELAY = 0.05
 """Seconds between a failure and the next attempt."""
 
 FAILED_MEMBER_BACKOFF = 10.0
-"""Seconds during which a member that has failed a query is the last choice."""
+"""Seconds for which a member is deprioritized after a failed query."""
 
 
 class MemberQuery(Generic[Q, R]):
@@ -123,7 +125,7 @@ class MemberQuery(Generic[Q, R]):
         raise UnavailableError("this member is stopping; try another one", reason="draining")
 
     async def _interrupt(self, deadline: float) -> None:
-        """Send waiting callers elsewhere, so that they don't delay this node's shutdown."""
+        """Abort waiting queries so that their callers fail over and don't delay the shutdown."""
         self._serving.cancel()
 
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:

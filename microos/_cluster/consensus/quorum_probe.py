@@ -38,13 +38,13 @@ PING = "microos.ping"
 """The endpoint that returns a `QuorumPong`."""
 
 PROBE_INTERVAL = 0.05
-"""Seconds before each probe. Most waits end sooner and cause no traffic."""
+"""Seconds to wait before each probe. Most operations finish sooner and never trigger one."""
 
 PROBE_TIMEOUT = 0.7
-"""Seconds of silence after which a node counts as absent, unless gossip allows a longer delay."""
+"""Seconds to wait for a ping response. Gossip's maximum probe timeout is used if it's longer."""
 
 SEND_TIME = 0.01
-"""Seconds that a block may still run after a negative verdict, so that its request is sent."""
+"""Seconds that an operation may run after quorum is lost, so that it can still send its request."""
 
 BARRIER_TIMEOUT = 0.15
 """The minimum number of seconds allowed for the barrier, even if every ping fails immediately."""
@@ -55,11 +55,11 @@ class QuorumPong(msgspec.Struct, frozen=True, array_like=True):
 
     is_stopping: bool
     is_departing: bool
-    """Whether the node's shutdown has reached the point where it withdraws from the Raft group."""
+    """Whether the node has reached the shutdown stage in which it leaves the Raft group."""
     progress: tuple[int, int]
     """See `ReplicatedLog.progress`."""
     counts_on_sender: bool
-    """Whether the node is the leader, and has given the sender a vote or might still do so."""
+    """Whether the responder is the leader and the sender is a voter or may still be promoted."""
 
 
 _decode_pong: Decoder[QuorumPong] = Decoder(QuorumPong)
@@ -79,10 +79,10 @@ class QuorumProbe:
         self._waits = CancelScopes()
         self._needed = trio.lowlevel.ParkingLot()
         self.is_cluster_gone = False
-        """The latest verdict. Probing continues for as long as it is true."""
+        """Whether the latest probe found no quorum. Probing continues while this is true."""
         self.is_departing = False
         self.restarts_voter = False
-        """Whether this process restarts the only voter itself, so that an outage is brief."""
+        """Whether this process will itself restart the only voter, so any outage is temporary."""
         calls.serve_inline(PING, self._pong)
 
     def _pong(self, body: bytes, sender: NodeId, responder: DeferredResponder) -> bytes:
@@ -103,10 +103,10 @@ class QuorumProbe:
 
     @contextmanager
     def until_cluster_gone(self) -> Iterator[trio.CancelScope]:
-        """Cancel the block once no majority of the voters responds (under a second on a LAN).
+        """Cancel the `with` block once a majority of the voters stops responding.
 
-        Use it around best-effort cleanup, such as waiting for a lease to be released, and never
-        around application code or a data handover.
+        On a LAN, detection takes less than a second. Use this for best-effort cleanup, such as
+        waiting for a lease to be released, but never for application code or a data handover.
         """
         with self._waits.open() as scope:
             if self.is_cluster_gone:
@@ -145,7 +145,7 @@ class QuorumProbe:
             else:
                 await self._clock.sleep_until(started + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
-        # If this process was stalled itself, the responses may still be in its socket buffers.
+        # If this process itself was stalled, the responses may still be in its socket buffers.
         return is_confirmed or self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
 
     async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, QuorumPong]:

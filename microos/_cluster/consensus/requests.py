@@ -1,7 +1,8 @@
 """Lets tasks wait for their commands to commit and for their reads to be confirmed.
 
-Raft may drop either without notice, so both are retried until their deadline, and immediately when
-the leader changes. The driver (`driver.py`) reports their outcomes after each turn.
+Raft can silently drop both commands and reads, so they are retried periodically until their
+deadline, and immediately after a leader change. The driver (`driver.py`) reports their outcomes
+after each turn.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class RaftRequests:
         self.commands: dict[tuple[int, int], PendingCommand] = {}
         """The pending commands, by session and sequence number."""
         self.reads: dict[int, PendingBarrier] = {}
-        """The pending reads, by context."""
+        """The pending read barriers, keyed by request context."""
 
     # The `LogAccess` interface, used by sessions.
 
@@ -124,7 +125,7 @@ class RaftRequests:
             )
         if pending.sent:
             raise UncertainError(
-                f"sent to the group, but no response arrived in time: {self.reason()}"
+                f"the command was sent, but no response arrived in time: {self.reason()}"
             )
         raise NoQuorumError(f"not sent: {self.reason()}")
 
@@ -134,7 +135,7 @@ class RaftRequests:
         Source: Ongaro, dissertation §6.4 (read index).
 
         Raises:
-            NoQuorumError: If a majority doesn't confirm it in time.
+            NoQuorumError: If a majority doesn't confirm the read index in time.
         """
         done = trio.Event()
         read = PendingBarrier(done.set)
@@ -159,7 +160,7 @@ class RaftRequests:
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader that this member follows, if it knows one."""
+        """The current leader's ID, or None if it is unknown."""
         return self._raft.leader
 
     @property
@@ -173,7 +174,7 @@ class RaftRequests:
         return len(self.reads)
 
     def leads(self, term: Term | None = None) -> bool:
-        """Return whether this node is the leader, in `term` if one is given."""
+        """Return whether this node is the leader, optionally in a specific `term`."""
         return self._raft.role is ElectionRole.LEADER and term in (None, self._raft.term)
 
     def reason(self) -> str:
@@ -197,7 +198,7 @@ class RaftRequests:
         return due
 
     def propose(self, now: float) -> None:
-        """Propose all commands that are due as one batch."""
+        """Propose all new commands and all commands due for a retry in a single batch."""
         due = [p for p in self.commands.values() if p.retry_at <= now and p.result is None]
         if not due:
             return
@@ -210,7 +211,7 @@ class RaftRequests:
             pending.overloaded = dropped == "uncommitted" and not pending.sent
 
     def request_read(self, read: PendingBarrier) -> None:
-        """Request a read index, always with a fresh context. Reusing one caused etcd#20418."""
+        """Request a read index with a fresh context. Reusing a context caused etcd#20418."""
         self._context += 1
         read.context = self._context
         self.reads[self._context] = read
@@ -233,7 +234,7 @@ class RaftRequests:
                     pending.done()
 
     def complete_reads(self, effects: RaftEffects) -> None:
-        """Record the read indexes of a turn, and wake the reads whose index has been applied."""
+        """Record newly confirmed read indexes, and wake the reads whose index has been applied."""
         for ready in effects.reads:
             read = self.reads.get(ready.context)
             if read is not None:

@@ -52,7 +52,7 @@ from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.configuration import voters as all_voters
 
 HAS_VACANCY = "microos.place"
-"""The endpoint that returns whether the group includes the caller or has room for it."""
+"""The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
 
 VACANCY_TIMEOUT = 2.0
 """Seconds to wait for a response from `HAS_VACANCY`."""
@@ -61,14 +61,14 @@ CATALOG_TIMEOUT = 1.0
 """Seconds that a joining node waits for the initial service catalog."""
 
 CATALOG_POLL_INTERVAL = 0.01
-"""Seconds between checks of whether the catalog is complete."""
+"""Seconds between checks for a complete service catalog."""
 
 _decode_bool: Decoder[bool] = Decoder(bool)
 
 G = TypeVar("G", bound=MemberGroup | ClientGroup | None)
 
 Replayed = tuple[OpenLog, CompositeMachine]
-"""A log, and the machines with all of its committed entries applied."""
+"""A Raft log, and the state machines with all of its committed entries applied."""
 
 
 class RaftRole:
@@ -125,7 +125,7 @@ class RaftRole:
         return await self.replay(log)
 
     def _use(self, group: G) -> G:
-        """Direct the log's requests and the group's frames to `group`."""
+        """Route log requests and incoming Raft frames to `group`."""
         self._log.group = group
         receivers = self._parts.transport.receivers
         receivers.clear()
@@ -136,7 +136,7 @@ class RaftRole:
             receivers[Channel.SNAPSHOT] = group.snapshots.receive
         return group
 
-    # With a log.
+    # Running with a log replica.
 
     async def _hold_log(self, log: OpenLog, machines: CompositeMachine) -> Replayed | None:
         """Participate in the Raft group for one cluster epoch.
@@ -171,7 +171,7 @@ class RaftRole:
         self._log.joined, self._log.caught_up = trio.Event(), trio.Event()
         epochs.ended.set()
         await self._streamer.end()
-        group.sessions.end()  # They existed only in the old log.
+        group.sessions.end()  # The sessions only existed in the previous epoch's log.
         await group.consensus.end()
         return await self._open(open_next)
 
@@ -191,14 +191,15 @@ class RaftRole:
         return group
 
     async def _wait_until_no_vacancy(self, group: MemberGroup) -> None:
-        """Poll every second until the group has no room for this node."""
+        """Poll once per second until the Raft group has no vacancy for this node."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             configuration = group.machines.configuration
             if group.consensus.has_active_leader and self._local.node_id in configuration.members():
                 continue
             able = self._members.with_log()
-            # Prefer a voter, so that a faulty member without a vote can't push others out.
+            # Prefer asking a voter, so that a faulty non-voter can't evict other nodes from the
+            # group.
             able = [node_id for node_id in able if node_id in all_voters(configuration)] or able
             if not able:
                 continue
@@ -210,7 +211,7 @@ class RaftRole:
 
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
-        # A member that is cut off doesn't know the current configuration.
+        # A partitioned member may have a stale configuration.
         await group.barrier(call.deadline)
         configuration = group.machines.configuration
         if call.caller in configuration.members():
@@ -223,10 +224,10 @@ class RaftRole:
         group = await self._log.wait_member(call.deadline)
         return await group.submit_for_another(call)
 
-    # Without a log.
+    # Running without a log replica.
 
     async def _observe(self, former: MemberGroup) -> Replayed | None:
-        """Run as an observer until added to the group. Returns the same as `_hold_log`."""
+        """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
         readiness, registry = self._readiness, self._parts.machines
         log: OpenLog | None = None
 
@@ -268,7 +269,7 @@ class RaftRole:
         """Accept only members of one cluster, or of any cluster if the ID is empty."""
         files = self._local.files
         if not cluster and not self._local.settings.client:
-            return  # An observer owns keys, which it must not carry into another cluster.
+            return  # An observer stores KV data, which must not leak into another cluster.
         if cluster and cluster != files.identity.cluster:
             self._telemetry.emit("node", ClusterEstablished(cluster.hex()))
         files.identity = msgspec.structs.replace(files.identity, cluster=cluster)
@@ -276,7 +277,7 @@ class RaftRole:
             lambda gossip, now: gossip.set_cluster(cluster_tag(cluster), now)
         )
 
-    # In every role.
+    # Shared by all roles.
 
     async def _become_ready(self, group: MemberGroup | ClientGroup) -> None:
         if self._log.caught_up.is_set():  # Only the role has changed.

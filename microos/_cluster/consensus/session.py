@@ -31,7 +31,10 @@ class NodeSession:
 
     @property
     def lost(self) -> str:
-        """Why the session ended (`expired` or `revoked`), or an empty string. Loss is permanent."""
+        """Why the session ended (`expired` or `revoked`), or an empty string if it's still valid.
+
+        A lost session never becomes valid again.
+        """
         if not self._ended and self._now() >= self.deadline:
             self.end("expired")
         return self._ended
@@ -76,7 +79,7 @@ class NodeSession:
         """Whether a full TTL has passed since a lock last used the session."""
         return not self._on_lost and self._now() >= self.released_at + self.ttl
 
-    # Sequence numbers, which make commands exactly-once.
+    # Sequence numbers, which provide exactly-once semantics for commands.
 
     @property
     def in_flight(self) -> int:
@@ -95,5 +98,8 @@ class NodeSession:
 
     @property
     def acknowledged(self) -> int:
-        """The sequence number up to which all commands have finished, freeing their results."""
+        """The sequence number up to which all commands have finished.
+
+        The state machine can discard its cached results for those commands.
+        """
         return next(iter(self._open), self._sequence + 1) - 1

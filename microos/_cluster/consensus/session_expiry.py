@@ -1,6 +1,6 @@
-"""The leader's side of sessions: it acknowledges keep-alives and expires silent sessions.
+"""The leader's side of sessions: acknowledges keep-alives and expires unrenewed sessions.
 
-`sessions.py` is the owner's side, and explains the rules that make leases safe.
+See `sessions.py` for the session owner's side and for the rules that make leases safe.
 """
 
 from __future__ import annotations
@@ -64,17 +64,17 @@ class KeepAliveResponse(msgspec.Struct, frozen=True, array_like=True, tag=2):
     number: int
     renewed: _Ids
     gone: _Ids
-    """Sessions that are no longer in the log."""
+    """The requested sessions that no longer exist in the replicated state."""
     origin: _Origin = NodeId("")
     """The node to which the receiver must forward this response."""
 
 
 @dataclass(eq=False, repr=False)
 class SessionExpiry:
-    """Measures the deadlines of all nodes' sessions while this node leads.
+    """Tracks the deadlines of all nodes' sessions while this node is the leader.
 
     Args:
-        respond: Delivers the response to a keep-alive to the node that sent it.
+        respond: Sends a keep-alive response to the node that made the request.
     """
 
     _runtime: Runtime
@@ -93,7 +93,7 @@ class SessionExpiry:
         self.nursery: trio.Nursery | None = None
 
     def on_event(self, event: object) -> None:
-        """Process an event of the system machine."""
+        """Process an event from the system state machine."""
         match event:
             case SessionOpened(session, info):
                 if self._leading:
@@ -101,7 +101,8 @@ class SessionExpiry:
                     self._deadlines_moved.set()
             case SessionChanged(session):
                 self._unsettled.pop(session, None)
-                self._deadlines_moved.set()  # The leader ignored its deadline while unsettled.
+                # The leader ignored this session's deadline while its update was pending.
+                self._deadlines_moved.set()
             case SessionEnded(session):
                 self._deadlines.pop(session, None)
                 self._unsettled.pop(session, None)
@@ -117,8 +118,8 @@ class SessionExpiry:
 
     def receive(self, message: KeepAliveRequest, sender: NodeId) -> None:
         """Acknowledge a keep-alive once a majority has confirmed that this node is the leader."""
-        # Respond even if the new leader hasn't initialized its deadlines yet (`_leading`), because
-        # sessions have little of their TTL left after an election.
+        # Respond even if this leader hasn't initialized its deadlines yet (`_leading`), because
+        # sessions are close to expiring after an election.
         if self._consensus.waiting_reads >= limits.INBOX:
             return  # The sender will retry.
         if self._consensus.leads(self._term) and self.nursery is not None:
@@ -136,7 +137,8 @@ class SessionExpiry:
         while self._consensus.leads(term):
             await self._sleep_until_due()
             if (self._due() or self._silent()) and await self._confirm(term):
-                # Sessions may have been renewed during the confirmation, so compute both again.
+                # Recompute both lists, because sessions may have been renewed during the
+                # confirmation.
                 self._expire(self._due())
                 self._checkpoint(self._silent())
         if self._term == term:
@@ -161,7 +163,7 @@ class SessionExpiry:
             for id, info in known.items()
             if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
         ]
-        # Leadership may end while nothing is due, so never sleep for long.
+        # Cap the sleep, so that we notice a loss of leadership even if no deadline is pending.
         far = self._clock.now() + 10 * self._settings.election_timeout_max
         at = min([far, *ends, *silences])
         self._deadlines_moved = trio.Event()
@@ -181,7 +183,7 @@ class SessionExpiry:
         )[: limits.SESSION_WINDOW]
 
     def _silent(self) -> tuple[SessionId, ...]:
-        """Return the sessions that need a checkpoint, having been silent for half their TTL."""
+        """Return the sessions that need a checkpoint because half their TTL passed unrenewed."""
         now = self._clock.now()
         return tuple(
             id
@@ -203,7 +205,7 @@ class SessionExpiry:
                 self._unsettled[id] = None
 
     def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
-        """Propose a command only if this node is still the leader, never by forwarding it."""
+        """Propose a command if this node is still the leader. The command is never forwarded."""
         nonce = self._runtime.random("sessions").randrange(1 << 62)
         return self._consensus.propose_as_leader(LogCommand(0, 0, nonce, 0, encode(command)))
 

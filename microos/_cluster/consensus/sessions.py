@@ -68,7 +68,7 @@ CLOCK_DRIFT_MAX = 0.10
 """The largest relative difference in clock rate under which leases are safe."""
 
 MARGIN = 0.05
-"""Seconds by which the node gives up a session early, so that locked blocks have time to exit."""
+"""Seconds by which a node expires its session early, to give critical sections time to exit."""
 
 SUBMIT = "microos.submit"
 """The leader's endpoint that commits a command for a node whose disk is full or stalled."""
@@ -81,8 +81,8 @@ FORWARDER_BACKOFF = 30.0
 
 EXACT_TTLS = 16
 TTL_STEP = 1.25
-"""The first 16 distinct TTLs get one session each. Any others are rounded up to a power of this
-step, so that they share sessions.
+"""The first `EXACT_TTLS` distinct TTLs each use a separate session. Further TTLs are rounded up to
+a power of `TTL_STEP`, so that they can share sessions.
 """
 
 _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
@@ -117,7 +117,7 @@ def retry_interval(election_timeout: float) -> float:
 
 
 class SessionManager:
-    """Opens and renews the sessions of one node. `expiry` is the leader's side."""
+    """Opens and renews a node's sessions. The leader's side is delegated to `expiry`."""
 
     def __init__(self, parts: GroupParts, consensus: LogAccess, machines: CompositeMachine) -> None:
         self._runtime = runtime = parts.local.runtime
@@ -137,7 +137,7 @@ class SessionManager:
         self._leader_is_silent = False
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
-        """The member that forwards keep-alives, until one of them goes unacknowledged."""
+        """The member that relays keep-alives. It is replaced if a keep-alive isn't acknowledged."""
         self._forwarders = MemberChooser(
             self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
         )
@@ -158,8 +158,8 @@ class SessionManager:
         """Return this node's session with the given TTL, opening one if necessary.
 
         Args:
-            ttl: The TTL in seconds. It is raised to at least two election timeouts, and by up to a
-                quarter if this node's locks use many different TTLs.
+            ttl: The TTL in seconds. It is increased to a minimum of two election timeouts, and
+                rounded up by at most 25% if this node's locks use many distinct TTLs.
             deadline: The deadline on the node's clock, in seconds.
 
         Raises:
@@ -321,10 +321,10 @@ class SessionManager:
         return [session for session in own if not session.has_leases]
 
     def _forget_unused(self) -> None:
-        """Stop renewing sessions that have ended or that no lock uses anymore.
+        """Stop renewing sessions that have ended or are no longer used by any lock.
 
-        This bounds the number of sessions by the number of locks held. It also frees a lock whose
-        release can't be committed.
+        This bounds the number of sessions by the number of locks held. It also ensures that a lock
+        is eventually freed even if its release can't be committed.
         """
         for session in list(self._own.values()):
             if session.is_unused:
@@ -333,7 +333,7 @@ class SessionManager:
                 del self._own[session.ttl]
 
     def _due_at(self, session: NodeSession) -> float:
-        """Return when the next renewal is due, counted from the last acknowledged one."""
+        """Return when the next renewal is due, based on the last acknowledged renewal."""
         renewed = session.deadline - self._local_expiry(0.0, session.ttl)
         return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
 
@@ -348,7 +348,7 @@ class SessionManager:
             self._send_keep_alive(leader, ids)
 
     def _choose_forwarder(self) -> NodeId | None:
-        """Return the member whose last forwarded keep-alive succeeded, or else the next in turn."""
+        """Return the last member to relay a keep-alive successfully, or choose a new one."""
         members = [
             node_id for node_id in self._members.with_log() if node_id != self._consensus.leader
         ]
@@ -356,7 +356,8 @@ class SessionManager:
             return self._forwarder
         chosen = self._forwarders.choose(members)
         if chosen is not None:
-            self._forwarders.report_failure(chosen)  # An acknowledgement overrides this.
+            # Assume failure until an acknowledgement arrives.
+            self._forwarders.report_failure(chosen)
         return chosen
 
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
@@ -371,7 +372,7 @@ class SessionManager:
             self._send(to, Channel.SESSION, encode(message))
 
     async def _watch_own(self) -> None:
-        """End each session at its deadline, even if nothing is checking it."""
+        """Expire each session at its deadline, even if no task is polling its status."""
         while True:
             self._opened = trio.Event()
             live = [s for s in self._own.values() if not s.lost]
@@ -427,7 +428,7 @@ class SessionManager:
                 session.end("expired")
 
     def on_event(self, event: object) -> None:
-        """Process an event of the system machine."""
+        """Process an event from the system state machine."""
         if isinstance(event, MachineRestored):
             known = self._machines.sessions()
             self._lose(lambda each: each not in known)
@@ -442,7 +443,7 @@ class SessionManager:
                 session.end("expired")
 
     def end(self) -> None:
-        """End all of this node's sessions, because the log that recorded them is gone."""
+        """End all of this node's sessions, because the Raft log that recorded them was replaced."""
         for session in self._own.values():
             session.end("expired")
         self._own.clear()

@@ -38,7 +38,7 @@ _Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Starts a transfer, replacing any that is in progress."""
+    """Starts a snapshot transfer, aborting any transfer that is already in progress."""
 
     transfer: int
     message: InstallSnapshot
@@ -176,7 +176,7 @@ class SnapshotTransfers:
                 self._receive_piece(message, sender)
 
     def _drop_if_abandoned(self, incoming: _IncomingTransfer, size: int) -> None:
-        """Discard a transfer that is still at `size` bytes, or else schedule another check."""
+        """Discard a transfer that has stalled at `size` bytes, or else schedule another check."""
         if self._incoming is not incoming:
             return
         if len(incoming.data) == size:
@@ -193,11 +193,11 @@ class SnapshotTransfers:
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             return
         if piece.offset != len(incoming.data):
-            return  # A piece was lost with its link; the sender's timeout ends the transfer.
+            return  # A dropped connection lost an earlier piece, so let the sender time out.
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None
             raise RemoteProtocolError(
-                f"expected a snapshot of {incoming.offer.size} bytes, got more"
+                f"the snapshot exceeds its announced size of {incoming.offer.size} bytes"
             )
         incoming.data += piece.data
         size = len(incoming.data)

@@ -27,14 +27,14 @@ from microos.raft.replication import INFLIGHT_BYTES_MAX
 from microos.settings import RaftSettings
 
 SNAPSHOT_BACKOFF = 5.0
-"""Seconds before a failed snapshot is retried. Each attempt copies all state, so this is long."""
+"""Seconds before a failed snapshot is retried. This is long because snapshots are expensive."""
 
 StorageStatus = Literal["ok", "full", "failed"]
 """While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):
-    """A snapshot could not be written, so the log keeps growing. The node keeps trying."""
+    """A snapshot could not be written. The Raft log will grow until a retry succeeds."""
 
     _logged_as = ("warning", "snapshot_failed")
 
@@ -72,13 +72,13 @@ class RaftStorage:
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
         self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
-        """Accepted snapshots that haven't been written yet."""
+        """Snapshots received from the leader that haven't been written to disk yet."""
         self._snapshotting = False
         self._nursery: trio.Nursery
         self._schedule_turn: Callable[[], None]
         self.unwritten: list[PersistBatch] = []
         self.compaction: SnapshotMark | None = None
-        """A new snapshot. The next turn drops the entries that it covers."""
+        """The position of a newly written snapshot, up to which the next turn compacts the log."""
         since_mark = Index(self._mark.index + 1 if self._mark else 1)
         self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
         self.status: StorageStatus = "ok"
@@ -86,11 +86,11 @@ class RaftStorage:
         """Why `status` isn't `ok`."""
 
     def attach(self, nursery: trio.Nursery, schedule_turn: Callable[[], None]) -> None:
-        """Write snapshots in `nursery`, and request a turn of the driver after each one."""
+        """Set the nursery for snapshot tasks, and the callback that schedules a driver turn."""
         self._nursery, self._schedule_turn = nursery, schedule_turn
 
     def add_snapshot(self, mark: SnapshotMark, chunks: tuple[bytes, ...]) -> None:
-        """Keep a snapshot from the leader until the batch that refers to it is written."""
+        """Buffer a snapshot from the leader until the batch that refers to it is written."""
         self._restoring[mark] = chunks
         self.bytes_since_mark = 0
 
@@ -114,12 +114,12 @@ class RaftStorage:
     def statistics(self) -> QueueStatistics:
         batches = (*self._writing, *self.unwritten)
         size = sum(len(entry.data) for batch in batches for entry in batch.entries)
-        # The first term limits a leader's proposals, and the second what it sends to a follower.
+        # `uncommitted_bytes_max` bounds a leader's backlog, and `INFLIGHT_BYTES_MAX` a follower's.
         bound = self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX
         return QueueStatistics("consensus.unwritten_bytes", size, bound, "reject", 0)
 
     def check_writable(self) -> None:
-        """Raise the error for a new command if the disk is full or has failed."""
+        """Raise an exception if the disk is full or has failed, so new commands are rejected."""
         if self.status == "full":
             raise LimitError(
                 f"this node is rejecting writes, and its reads may be stale: {self.failure}",
@@ -163,13 +163,13 @@ class RaftStorage:
 
     async def _write_received(self, mark: SnapshotMark) -> None:
         """Write a received snapshot to its file, which must exist before the log refers to it."""
-        if mark in self._restoring:  # Otherwise an earlier attempt wrote it before the disk filled.
+        if mark in self._restoring:  # A previous attempt may already have written the file.
             await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
             del self._restoring[mark]
         self._mark = mark
 
     def snapshot_if_due(self) -> None:
-        """Start a snapshot if the log has grown enough, or if it may be what filled the disk."""
+        """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
         since = self._machines.applied - (self._mark.index if self._mark else 0)
         if not self._snapshotting and (
             since >= self._settings.snapshot_after_entries
@@ -195,7 +195,7 @@ class RaftStorage:
         self._snapshotting = False
 
     async def _write_snapshot(self) -> None:
-        """Write a snapshot of the current state, then drop the log that it covers."""
+        """Write a snapshot of the current state, then discard the log entries that it covers."""
         applied, size = self._machines.applied, self.bytes_since_mark
         term = self._raft.log.term(applied)
         if term is None or self._raft.log.pending is not None:

@@ -1,7 +1,7 @@
 """Streams the replicated state to the clients and observers that follow this member.
 
-A follower (`observer.py`) gets a snapshot and then each applied entry. It also sends its commands
-and read barriers here.
+Each follower (`observer.py`) receives a snapshot, followed by every entry that this member applies.
+Followers also submit their commands and read barriers through this module.
 """
 
 from __future__ import annotations
@@ -45,11 +45,13 @@ from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark, decode_comman
 from microos.raft.log import entry_size
 
 FEED_WAIT = 1.0
-"""Seconds for which members-only entries are held back, to be batched with others for clients."""
+"""Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
 
 FEED_WAIT_BYTES = limits.MIB
-"""Held-back entries are flushed at this size. Members soon evict entries from memory, and a client
-that had fallen behind them would need a whole snapshot.
+"""Delayed entries are flushed when they reach this size in bytes.
+
+Members evict old entries from memory, and a client that fell too far behind would need a full
+snapshot.
 """
 
 FEED_BYTES = 256 * limits.KIB
@@ -57,7 +59,7 @@ FEED_BYTES = 256 * limits.KIB
 
 
 class _SharedSnapshot:
-    """A copy of the replicated state, which several streams share."""
+    """A snapshot of the replicated state that is shared between concurrent streams."""
 
     def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
         self.epoch = machines.epoch
@@ -66,7 +68,7 @@ class _SharedSnapshot:
 
 
 class StateStreamer:
-    """Serves the followers of one member."""
+    """Serves the clients and observers that follow this member."""
 
     def __init__(
         self, local: LocalNode, calls: CallDriver, log: ReplicatedLog, machines: MachineRegistry
@@ -77,13 +79,13 @@ class StateStreamer:
         self._members_only = machines.members_only
         self._streams = CancelScopes()
         self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
-        """The cache for `_last_client_entry`: the group, the last entry scanned, the last entry
-        worth waking clients for, and the number of bytes since then.
+        """The cache for `_last_client_entry`: the group, the last index scanned, the last index
+        that must be sent to clients, and the size in bytes of the entries after that index.
         """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""
         self._confirmed_at = -inf
-        """When the last successful barrier for a probe started."""
+        """The start time of the last successful read barrier that served a probe."""
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve(COMMIT, self._commit, while_draining=True)
         calls.serve(BARRIER, self._barrier, while_draining=True)
@@ -104,7 +106,7 @@ class StateStreamer:
         return encode(self._last_client_entry(group))
 
     async def _probe(self, call: IncomingCall) -> bytes:
-        # Give up before the client does, so that it learns the reason.
+        # Time out before the client does, so that it receives a meaningful error.
         deadline = call.deadline - MEMBER_TIMEOUT / 8
         group = await self._log.wait_member(deadline)
         now = self._clock.now()
@@ -129,7 +131,7 @@ class StateStreamer:
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
         if position > group.machines.applied:
-            raise UnavailableError("this member is behind the client")
+            raise UnavailableError("this member's state is older than the client's")
         results = call.streams.results
         with self._streams.open():
             if follow.needs_all:
@@ -151,10 +153,10 @@ class StateStreamer:
         return b""
 
     async def _wait_leader(self, group: MemberGroup) -> NodeId:
-        """Wait for a leader. A member without one may be partitioned from the others.
+        """Wait until a leader is known. A leaderless member may be partitioned from the cluster.
 
         Raises:
-            UnavailableError: If there is still none after `MEMBER_TIMEOUT`.
+            UnavailableError: If no leader is known after `MEMBER_TIMEOUT` seconds.
         """
         with self._clock.timeout_at(self._clock.now() + MEMBER_TIMEOUT):
             while group.leader is None:
@@ -166,7 +168,7 @@ class StateStreamer:
     def _next(
         self, group: MemberGroup, position: Index, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
-        """Yield the messages that follow `position`, each with the position that it leads to."""
+        """Yield the messages after `position`, each paired with the resulting stream position."""
         log, applied = group.consensus.raft.log, group.machines.applied
         if not position or position + 1 < log.first_index:
             # The entries are no longer in memory.
@@ -183,7 +185,7 @@ class StateStreamer:
         machines = group.machines
         term = group.consensus.raft.log.term(machines.applied)
         if term is None:
-            raise UnavailableError("this member is about to receive a newer state itself")
+            raise UnavailableError("this member is waiting for a newer snapshot from the leader")
         mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
         return self._chunks(_SharedSnapshot(machines, ()), mark)
 
@@ -197,7 +199,7 @@ class StateStreamer:
         yield FeedSnapshotChunk(cluster, epoch, index, last, True, mark)
 
     def _last_client_entry(self, group: MemberGroup) -> Index:
-        """Return the index of the last applied entry that is worth waking clients for."""
+        """Return the index of the last applied entry that must be sent to clients without delay."""
         log, applied = group.consensus.raft.log, group.machines.applied
         searched, last, newest, size = self._scan_cache
         if searched is not group or last + 1 < log.first_index:
@@ -217,7 +219,7 @@ class StateStreamer:
         return entry.kind != EntryKind.COMMAND or entry.data[1] not in self._members_only
 
     def _for_client(self, entry: RaftEntry) -> RaftEntry:
-        """Strip the command body from an entry that only concerns members."""
+        """Strip the command body from an entry if it targets a members-only state machine."""
         if self._concerns_clients(entry):
             return entry
         command = msgspec.structs.replace(decode_command(entry.data), body=b"")

@@ -86,7 +86,7 @@ class Bootstrapper:
         self._awake.set()
 
     def members_changed(self) -> None:
-        """Take a turn, because other acceptors may be reachable now."""
+        """Wake the bootstrap loop, because more acceptors may now be reachable."""
         self._awake.set()
 
     async def run(self) -> InitialCluster:

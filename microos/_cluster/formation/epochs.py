@@ -33,12 +33,12 @@ CONFIRM = "microos.epoch"
 """The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""
 
 SKIPPED_EPOCHS_MAX = 1 << 16
-"""The most epochs that a node will skip in one step, so that a faulty member can't exhaust the
-epoch numbers.
+"""The maximum number of epochs that a node skips at once, which prevents a faulty member from
+exhausting the epoch numbers.
 """
 
 LEADERLESS_TIMEOUT = 5.0
-"""Seconds without a leader after which a member also follows non-voters into a later epoch."""
+"""Seconds without a leader before a member also accepts a later epoch announced by a non-voter."""
 
 CONFIRM_TIMEOUT = 2.0
 """Seconds to wait for an epoch to be confirmed."""
@@ -64,10 +64,10 @@ class EpochMonitor:
         self.ended = trio.Event()
         """Set when this node has left the current epoch's group."""
         self.open_next: Callable[[], Awaitable[OpenLog]] | None = None
-        """Opens the next epoch's log. None until the current epoch ends."""
+        """The function that opens the next epoch's Raft log, or None until this epoch ends."""
 
     def begin(self, scope: trio.CancelScope) -> None:
-        """Start an epoch, whose group runs all of its tasks inside `scope`."""
+        """Start an epoch. All of its Raft group's tasks must run inside `scope`."""
         self._scope, self.ended, self.open_next = scope, trio.Event(), None
 
     def _end(self, open_next: Callable[[], Awaitable[OpenLog]]) -> None:
@@ -78,10 +78,10 @@ class EpochMonitor:
     # Following other members.
 
     async def follow(self, group: MemberGroup) -> None:
-        """Poll every second for a member in a later epoch, and join that epoch.
+        """Poll once per second for a member in a later epoch, and join that epoch.
 
-        A node switches only if it has lost its leader or the member is a voter, so a faulty
-        non-voter can't end a healthy epoch.
+        This node switches only if it has lost its leader or the announcing member is a voter, so
+        that a faulty non-voter can't end a healthy epoch.
         """
         identity = self._files.identity
         ours = InitialCluster(identity.cluster, identity.epoch)
@@ -108,9 +108,9 @@ class EpochMonitor:
                     return
 
     async def _confirm(self, call: IncomingCall) -> bytes:
-        """Return the cluster and its epoch, once a majority has confirmed them.
+        """Return the cluster ID and epoch after confirming them with a majority.
 
-        A false announcement alone must not make members abandon their logs.
+        This prevents a bogus gossip announcement from causing members to abandon their Raft logs.
         """
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
@@ -121,14 +121,14 @@ class EpochMonitor:
     async def copy_state(
         self, numbers: Sequence[int], *, stale: bool, timeout: float
     ) -> tuple[int, SnapshotMark, list[bytes]]:
-        """Return the cluster epoch, the log position, and a chunked snapshot of some machines.
+        """Return the cluster epoch, log position and chunked snapshot of the given state machines.
 
         Args:
-            stale: Skip the read barrier, and use whatever this node has applied.
+            stale: Skip the read barrier, and use the state that this node has applied so far.
 
         Raises:
-            NoQuorumError: If no majority responds in time, or this node has no state yet.
-            UnavailableError: If one of the machines is members-only and this node has no log.
+            NoQuorumError: If a majority doesn't respond in time, or this node has no state yet.
+            UnavailableError: If a state machine is members-only and this node has no log replica.
         """
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
@@ -153,16 +153,17 @@ class EpochMonitor:
         on_replaced: Callable[[], None],
         timeout: float,
     ) -> None:
-        """Start a new cluster epoch in which the state of some machines is replaced.
+        """Start a new cluster epoch, replacing the contents of selected state machines.
 
         Args:
-            chunks: The new state of those machines. All others keep theirs.
-            after: The new epoch is greater than both this one and the current one.
-            time: The state's log time, in microseconds.
+            chunks: The snapshot of the state machines to replace. All others are left unchanged.
+            after: An epoch number. The new epoch is greater than both `after` and the current
+                epoch.
+            time: The snapshot's log time, in microseconds.
             on_replaced: Called before the new epoch starts.
 
         Raises:
-            NoQuorumError: If no majority responds in time. Nothing has changed.
+            NoQuorumError: If a majority doesn't respond in time. Nothing has changed.
             UncertainError: If the state was replaced, but this node didn't become ready in time.
             RejectedError: If this node isn't a voter. Nothing has changed.
             RemoteProtocolError: If the chunks are invalid. Nothing has changed.

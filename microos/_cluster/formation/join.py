@@ -82,12 +82,12 @@ class ClusterFinder:
         self.seeds = SeedResolver(local.runtime, local.settings, members)
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
-        """None unless a bootstrap is in progress."""
+        """The running bootstrapper, or None if no bootstrap is in progress."""
         self._differing: dict[Address, tuple[Address, ...]] = {}
-        """The seeds whose seed list differs from ours, along with their lists."""
+        """Maps each seed whose seed list differs from ours to its list."""
 
     def problems(self) -> list[str]:
-        """Return one sentence for each known reason why the seeds can't agree."""
+        """Return a description of each known configuration problem that blocks the bootstrap."""
         return [
             f"{sender} has different seeds ({', '.join(map(str, acceptors))}); "
             "configure the same seeds on all nodes"
@@ -178,7 +178,8 @@ class ClusterFinder:
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
         durable = [node_id for node_id in live.values() if group[node_id].durable]
-        # Only the acceptors learn the first voters, so one of them must be a voter.
+        # Only the acceptors are told the initial voter set, so it must include at least one of
+        # them.
         has_durable_acceptor = any(node_id in durable for node_id in by_acceptor.values())
         return by_acceptor, durable if has_durable_acceptor else list(live.values())
 
@@ -187,7 +188,8 @@ class ClusterFinder:
         if self.bootstrapper is None:
             return
         if announced := Counter(self._announced().values()):
-            # Take the most common one, because a faulty member may announce a different cluster.
+            # Choose the most commonly announced cluster, because a faulty member may announce a
+            # wrong one.
             [(found, _)] = announced.most_common(1)
             self.bootstrapper.cluster_found(found)
         self.bootstrapper.members_changed()

@@ -35,19 +35,19 @@ class SkippedEntry(msgspec.Struct, frozen=True):
 
 
 class RecoveryReport(msgspec.Struct, frozen=True):
-    """Describes the state in a node's files, and the entries that the new epoch would lack."""
+    """Describes the cluster state recovered from a node's files, and any skipped entries."""
 
     cluster: str
     """The cluster ID in hex."""
     epoch: int
-    """The epoch that the files belonged to."""
+    """The cluster epoch that the files belonged to before recovery."""
     term: int
     """The term of the last entry. The node with the highest (term, index) has the newest log."""
     index: int
     voters: tuple[str, ...]
-    """The voters' names, their IDs if the name is unknown, or `this node`."""
+    """The voters' names. Unknown voters are listed by ID, and the local node as `this node`."""
     others: tuple[tuple[str, str], ...]
-    """The ID and name of each other member that this node knew."""
+    """The ID and name of every other member in this node's saved member list."""
     unconfirmed: int
     """The number of trailing entries that are kept although they may never have been committed."""
     skipped: tuple[SkippedEntry, ...]
@@ -64,8 +64,8 @@ async def recover(
     """Start a new epoch from the state in `files`.
 
     Args:
-        save_files: Writes the files that the machines' state refers to.
-        confirmed: If false, do a dry run that only reports what would happen.
+        save_files: Writes the files that the state machines refer to.
+        confirmed: If false, perform a dry run that only reports what would happen.
 
     Raises:
         StorageError: If the files contain no usable state.

@@ -1,4 +1,4 @@
-"""The members of the cluster as this node sees them, and what it announces about itself."""
+"""This node's view of the cluster membership, and its own gossip announcements."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
 
 THROTTLE_ABOVE = 50
-"""In clusters with more members than this, change notifications are throttled. Handling one costs
-O(members), and thousands of changes arrive while a large cluster starts."""
+"""The cluster size above which membership change notifications are throttled.
+
+Handling a notification costs O(members), and starting a large cluster produces thousands of them.
+"""
 
 THROTTLE_PER_MEMBER = 0.0002
 """The minimum number of seconds between notifications, per member above `THROTTLE_ABOVE`."""
@@ -43,34 +45,35 @@ class MemberDirectory:
             is_revoked=self._is_revoked,
         )
         self.former = local.remembered.members if local.remembered is not None else ()
-        """The members that this node knew before it last stopped."""
+        """The member list saved by this node's previous run."""
         self.shutdown_began = inf
         """When this node's shutdown began, on its own clock."""
         self.is_departing = False
-        """Whether this node has finished draining, completely or not, and must not rejoin."""
+        """Whether this node has passed the draining stage and must not rejoin the cluster."""
 
     def all(self) -> tuple[GossipMember, ...]:
         """Return an immutable snapshot of all known members, including this node."""
         return self.gossip.members
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` after each change of `all()`."""
+        """Call `callback` whenever the member list changes."""
         self._callbacks.append(callback)
 
     def with_log(self) -> list[NodeId]:
-        """Return the other live nodes that hold a replica of the log. Cost: O(members)."""
+        """Return the other live nodes that store a replica of the Raft log. Cost: O(members)."""
         return [node_id for node_id in self.adverts.with_log() if node_id != self._local.node_id]
 
     def any_has_data_dir(self) -> bool:
-        """Return whether a live member has a data directory, and will therefore get a vote."""
+        """Return whether any live member has a data directory, and so will become a voter."""
         return any(v.durable and v.state == "alive" for v in self.adverts.group().values())
 
     def possibly_running(self) -> list[GossipMember]:
-        """Return the other members that this node's shutdown must take into account.
+        """Return the other members that may still be running, for use during shutdown.
 
-        Suspects count, because packet loss can make every member a suspect. So does a member that
-        falls silent during the shutdown, unless its process has provably exited, because a
-        partition must not be mistaken for a full cluster shutdown.
+        This includes suspected members, because packet loss can cause every member to be suspected.
+        It also includes members that stop responding during the shutdown, unless their process is
+        known to have exited, because a network partition must not be mistaken for a full cluster
+        shutdown.
         """
         return [
             m
@@ -87,7 +90,7 @@ class MemberDirectory:
         ]
 
     def staying(self) -> list[GossipMember]:
-        """Return those of `possibly_running` that are neither clients nor stopping."""
+        """Return the members from `possibly_running`, excluding clients and stopping nodes."""
         running = self.possibly_running()
         return [m for m in running if not m.is_client and health_of(m).phase != "draining"]
 
@@ -96,7 +99,7 @@ class MemberDirectory:
         return self._keys is None or self._keys.may_announce(node_id, service)
 
     def announce(self, record: bytes) -> None:
-        """Replace this node's record, which lists its services, on all members.
+        """Gossip a new service record for this node, replacing the previous one.
 
         Raises:
             LimitError: If the record is longer than `limits.RECORD_MAX`.
@@ -108,14 +111,14 @@ class MemberDirectory:
         self.gossip.update(lambda gossip, now: gossip.announce(record, now))
 
     def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
-        """Change the addresses at which gossip joins: those of seeds and of sibling workers."""
+        """Update the seed and sibling worker addresses that gossip uses to join the cluster."""
         others = [address for address in added if address != self._local.address]
         # Joining would announce a departing node as alive again.
         if (others or removed) and not self.is_departing:
             self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
 
     def forget(self, node_id: NodeId) -> None:
-        """Announce that another member has left. If it is still alive, it refutes that."""
+        """Announce that another member has left. A live member will refute the announcement."""
         self.gossip.update(lambda gossip, now: gossip.forget(node_id, now))
 
     def _is_revoked(self, node_id: NodeId) -> bool:

@@ -52,8 +52,10 @@ MEMBER_FILE_INTERVAL = 10.0
 
 MANY_MEMBERS = 500
 CHANGE_INTERVAL = 0.25
-"""Seconds between change notifications when there are more than `MANY_MEMBERS`. Each costs up to
-20 ms, and a faulty member can invent thousands of members that then die one by one.
+"""Seconds between change notifications when there are more than `MANY_MEMBERS` members.
+
+Each notification costs up to 20 ms, and a faulty member could announce thousands of fake members
+that then fail one at a time.
 """
 
 
@@ -113,7 +115,7 @@ class GossipDriver:
                 nursery.start_soon(self._listen)
                 self.turn()
         finally:
-            self._nursery = None  # Other parts' timers may still call `update`.
+            self._nursery = None  # Timers in other components may still call `update`.
 
     async def _listen(self) -> None:
         while True:

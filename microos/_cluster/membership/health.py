@@ -24,8 +24,9 @@ STATE_HEALTH = 3
 """The gossip user state that holds a `HealthAdvert`."""
 
 UNHEALTHY_MAX = 32
-"""How many unhealthy services fit in an announcement. Any others count as passing, so their callers
-find out only when calls fail.
+"""The maximum number of unhealthy services in an announcement.
+
+Any further services appear healthy, so their callers only discover the problem when calls fail.
 """
 
 Phase = Literal["starting", "ready", "draining"]
@@ -41,16 +42,16 @@ _Names = Annotated[tuple[int, ...], msgspec.Meta(max_length=UNHEALTHY_MAX)]
 
 
 class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
-    """A node's health announcement. The defaults represent a missing announcement."""
+    """A node's health announcement. The default values apply if it hasn't sent one."""
 
     phase: Phase = "starting"
     since: float = 0.0
-    """When the phase started, in Unix time according to that node, or 0 if unknown."""
+    """The Unix time at which the phase started, according to the sender, or 0 if unknown."""
     critical: _Names = ()
-    """The name hashes of the services in this state."""
+    """The name hashes of the services whose health is `critical`."""
     warning: _Names = ()
     failing: _Names = ()
-    """The hashes of the instances to which this node's calls are failing (`router/_reports.py`)."""
+    """Name hashes of the instances that are failing this node's calls (`router/_reports.py`)."""
 
     def of(self, service: str) -> Health:
         """Return the health of one of the node's services."""
@@ -92,12 +93,15 @@ class HealthAnnouncer:
         self._announce(since=self._clock.wall())
 
     def enter(self, phase: Phase) -> None:
-        """Announce a phase, unless we are already past it: a node can stop before it is ready."""
+        """Announce a lifecycle phase, unless this node is already in a later one.
+
+        That can happen because a node may start draining before it becomes ready.
+        """
         if PHASES.index(phase) > PHASES.index(self.phase):
             self._announce(phase=phase, since=self._clock.wall())
 
     def set_services(self, health: Mapping[str, Health]) -> None:
-        """Announce the health of this node's services, given by name."""
+        """Announce the health of this node's services, keyed by service name."""
         critical = [name_hash(name) for name in sorted(health) if health[name] == "critical"]
         warning = [name_hash(name) for name in sorted(health) if health[name] == "warning"]
         critical = critical[:UNHEALTHY_MAX]
@@ -107,7 +111,7 @@ class HealthAnnouncer:
         self._announce(critical=tuple(critical), warning=tuple(warning), failing=failing)
 
     def set_failing(self, instances: Sequence[int]) -> None:
-        """Announce the `name_hash` of each instance to which this node's calls are failing."""
+        """Announce the `name_hash` of each instance that is failing this node's calls."""
         advert = self._advert
         room = UNHEALTHY_MAX - len(advert.critical) - len(advert.warning)
         failing = tuple(instances[:room])
@@ -121,5 +125,5 @@ class HealthAnnouncer:
 
 
 def name_hash(name: str) -> int:
-    """Hash a name to 32 bits, which is shorter than most names."""
+    """Hash a name to 32 bits, to keep gossip announcements small."""
     return u64(name.encode()) >> 32

@@ -35,7 +35,7 @@ BUFFERED_MAX = 4
 """The maximum number of packets buffered per sender while its challenge is outstanding."""
 
 REORDER_WINDOW = 32
-"""Packets more than this many counter values older than the response count as replays."""
+"""Packets whose counter trails the challenge response's by more than this count as replays."""
 
 _CONTACT = struct.Struct("!QQQ")
 _NUMBER = struct.Struct("!Q")
@@ -57,7 +57,7 @@ class PacketVerdict(msgspec.Struct, frozen=True):
     accepted: Sequence[Packet] = ()
     """The packets to process now, in counter order."""
     contact: bytes = b""
-    """The payload of a contact to send back, if not empty."""
+    """The payload of a contact datagram to reply with, or empty if no reply is needed."""
     is_replay: bool = False
 
 

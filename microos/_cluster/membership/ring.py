@@ -1,4 +1,4 @@
-"""The ring as features see it: who owns which slots, and how owners report their replicas."""
+"""The features' interface to the ring: slot ownership lookups and replica status reports."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from microos.ring.planner import InSyncReport
 from microos.ring.ring import ReplicaOwner, Ring
 
 TIMEOUT = 5.0
-"""Seconds allowed for a command that changes the ring, and for a report to the leader."""
+"""The timeout in seconds for ring commands and for status reports to the leader."""
 
 
 class RingOwnership:
-    """Connects the ownership machine and its proposer (`ring_ownership.py`) to the other parts."""
+    """Connects the ring's state machine and proposer (`ring_ownership.py`) to the kernel."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class RingOwnership:
         self._log = log
         self._callbacks: list[Callable[[], None]] = []
         self.owner = ReplicaOwner(local.node_id, local.boot)
-        """This process, as the ring identifies it."""
+        """This process's identity as a replica owner."""
         self.has_application_data: Callable[[tuple[ReplicaOwner, ...]], bool] = lambda departed: (
             True
         )
@@ -66,7 +66,7 @@ class RingOwnership:
         return self.machine.ring, self.machine.state
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call `callback` after each change of `current()`."""
+        """Call `callback` whenever the ring changes."""
         self._callbacks.append(callback)
 
     def report(self, report: InSyncReport) -> None:
@@ -75,20 +75,21 @@ class RingOwnership:
         if leader == self.owner.node_id:
             self.proposer.report(report)
         elif leader is not None:
-            # Reports are repeated, so the outcome doesn't matter.
+            # Reports are resent periodically, so a failure can be ignored.
             deadline = self._runtime.clock.now() + TIMEOUT
             self._calls.post(leader, REPORT, encode(report), deadline, lambda outcome: None)
 
     def report_event(self, event: object) -> None:
-        """Log an event from the machine or the planner, unless it is stale."""
+        """Log an event from the ring's state machine or planner, unless the event is stale."""
         members = self._members
-        # A single node loses its in-memory store at every restart, which is not a fault.
+        # A single-node cluster is expected to lose its in-memory data on every restart.
         if isinstance(event, ReplicasLost) and len(members.all()) == 1 and not members.former:
             return
         if isinstance(event, ReplicasLost | OwnersDecommissioned):
             has_data = self.has_application_data(event.owners)
             event = msgspec.structs.replace(event, application_data=has_data)
-        # A node that is catching up applies old entries, whose events other nodes have logged.
+        # Skip events from old entries while catching up, because other nodes have already logged
+        # them.
         if self._log.caught_up.is_set() and not isinstance(event, MachineRestored):
             self._runtime.observe("ring", event)
 
@@ -99,10 +100,11 @@ class RingOwnership:
             callback()
 
     def _supersede_predecessor(self) -> None:
-        """Raise this process's incarnation above the one that the ring has for its predecessor.
+        """Raise this process's incarnation number above that of the node's previous process.
 
-        It can be lower if the member file was lost. After a restart of all nodes, gossip has
-        forgotten the old one, and the ring would reject this process as outdated forever.
+        The number can regress if the member file is lost. After a full cluster restart, gossip no
+        longer remembers the old number, so the ring would permanently reject this process as
+        outdated.
         """
         incarnation, boot = self.machine.state.newest.get(self.owner.node_id, (0, self.owner.boot))
         if boot != self.owner.boot:

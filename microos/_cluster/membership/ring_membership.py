@@ -33,11 +33,11 @@ STATE_RING = 2
 """The gossip user state that holds a `RingAdvert`."""
 
 Departure = Literal["", "stop", "leave"]
-"""`stop` means that the node will return with its data, and `leave` that it gives up its vote."""
+"""A node's departure mode: `stop` if it will return with its data, or `leave` if it won't."""
 
 
 class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
-    """A node's announcement about itself."""
+    """A node's gossip announcement of its role in the ring and the Raft group."""
 
     participate: bool
     """Whether the node is willing to own ring slots."""
@@ -49,25 +49,25 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether the node has a data directory."""
     departure: Departure = ""
     writable: bool = True
-    """Whether the node's disk accepts writes. A voter that can't write acknowledges nothing."""
+    """Whether the node's disk is writable. If it isn't, the node can't acknowledge log entries."""
     cluster_version: Annotated[int, msgspec.Meta(ge=1)] = 1
     """The highest cluster version that the node supports."""
     has_log: bool = True
-    """Whether the node holds or expects to hold a replica of the log. Observers don't."""
+    """Whether the node stores, or expects to store, a Raft log replica. False for observers."""
     entries_filled: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The number of entries pulled into new replicas, updated only while an owner is draining."""
+    """The number of entries copied into new replicas. Only updated while an owner is draining."""
     is_full: bool = False
-    """Whether the node lacks the memory to fill its replicas."""
+    """Whether the node has too little memory to finish syncing its replicas."""
 
 
 _decode_advert: Decoder[RingAdvert] = Decoder(RingAdvert)
 
 NO_ADVERT = RingAdvert(participate=False)
-"""Stands in for an announcement that is missing or malformed."""
+"""The placeholder for a missing or malformed announcement."""
 
 
 def advert_of(member: GossipMember) -> RingAdvert:
-    """Return what a member announces about itself, or `NO_ADVERT`."""
+    """Return a member's `RingAdvert`, or `NO_ADVERT` if it has no valid one."""
     for kind, body in member.states:
         if kind == STATE_RING:
             try:
@@ -82,11 +82,11 @@ def _may_hold_log(member: GossipMember) -> bool:
 
 
 class RingMembership:
-    """Publishes this node's `RingAdvert`, and interprets those of all members.
+    """Publishes this node's `RingAdvert`, and interprets the announcements of all members.
 
     Args:
         durable: Whether this node has a data directory.
-        is_revoked: Returns whether a node has been revoked, which costs it its vote.
+        is_revoked: Returns whether a node has been revoked. Revoked nodes are removed as voters.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class RingMembership:
         self._announce()
 
     def end(self, departure: Departure = "") -> None:
-        """Announce that this node is giving up its slots, and how it will leave the Raft group."""
+        """Announce that this node is releasing its ring slots, along with its departure mode."""
         self._announce(participate=False, departure=departure)
 
     def set_in_sync_epoch(self, epoch: int) -> None:
@@ -121,7 +121,7 @@ class RingMembership:
         self._announce(in_sync_epoch=epoch)
 
     def set_fill_progress(self, entries: int, is_full: bool) -> None:
-        """Announce how far this node has filled its replicas, for owners that are draining."""
+        """Announce this node's replica sync progress, which draining owners monitor."""
         self._announce(entries_filled=entries, is_full=is_full)
 
     def set_writable(self, writable: bool) -> None:
@@ -129,7 +129,7 @@ class RingMembership:
         self._announce(writable=writable)
 
     def set_has_log(self, has_log: bool) -> None:
-        """Announce whether this node holds a replica of the log."""
+        """Announce whether this node stores a replica of the Raft log."""
         if has_log != self._own.has_log:
             self._announce(has_log=has_log)
 
@@ -139,9 +139,9 @@ class RingMembership:
         self._membership.update(lambda gossip, now: gossip.set_state(STATE_RING, body, now))
 
     def with_log(self) -> list[NodeId]:
-        """Return the live members that hold a replica of the log. Cost: O(members).
+        """Return the live members that store a replica of the Raft log. Cost: O(members).
 
-        Members that aren't ready are returned only if there are no others.
+        Members that aren't ready are only included if none of them is ready.
         """
         able = [
             member
@@ -154,13 +154,13 @@ class RingMembership:
         return ready or [member.node_id for member in able]
 
     def lacks_log(self, node_id: NodeId) -> bool:
-        """Return whether a member has announced that it holds no log. Cost: O(members)."""
+        """Return whether a member has announced that it has no log replica. Cost: O(members)."""
         return any(
             m.node_id == node_id and not self._advert(m).has_log for m in self._membership.members
         )
 
     def group(self) -> dict[NodeId, MemberHealth]:
-        """Return the autopilot's view of the members that may hold a log. Cost: O(members)."""
+        """Return the autopilot's view of the potential Raft group members. Cost: O(members)."""
         return {
             member.node_id: self._group_view(member)
             for member in self._membership.members
@@ -170,7 +170,8 @@ class RingMembership:
     def _group_view(self, member: GossipMember) -> MemberHealth:
         advert = self._advert(member)
         departure = advert.departure
-        # A node that gives up its vote announces this, and waits, before it leaves gossip.
+        # A node that is leaving permanently announces that before it leaves gossip, so a departure
+        # without an announcement counts as a stop.
         has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
         has_left = departure == "leave" or self._is_revoked(member.node_id)
         return MemberHealth(
@@ -192,8 +193,9 @@ class RingMembership:
     def views(self) -> tuple[RingMemberView, ...]:
         """Return the ring planner's view of all members.
 
-        A dead member counts as having left if a newer one has the same name and address. Only one
-        process can use an address, so the old one must have exited and taken its replicas with it.
+        A dead member is treated as having left if a newer member has the same name and address.
+        Only one process can bind an address, so the old process must have exited and its replicas
+        are lost.
         """
         members = self._membership.members
         newest = {

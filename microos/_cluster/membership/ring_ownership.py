@@ -53,7 +53,7 @@ decode_report: Decoder[InSyncReport] = Decoder(InSyncReport)
 
 
 class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]):
-    """The owners of each slot, replicated on every member of the Raft group."""
+    """The state machine that records the owners of each ring slot."""
 
     number = NUMBER
     name = "ring"
@@ -122,10 +122,11 @@ class OwnershipProposer:
     """Submits the planner's commands while this node is the Raft leader.
 
     Args:
-        state: Returns the machine's state, as applied on this node.
-        seen: Returns the members and this node's own health score.
+        state: Returns the ring state, as applied on this node.
+        seen: Returns the member table and this node's own health score.
         leads: Returns whether this node is the leader.
-        submit: Commits a command and returns its result, with the errors of `kernel.log.execute`.
+        submit: Commits a command and returns its result. It raises the same exceptions as
+            `kernel.log.execute`.
         observe: Called with each of the planner's diagnostic events.
     """
 
@@ -146,10 +147,10 @@ class OwnershipProposer:
         self._notified.set()
 
     def report(self, report: InSyncReport) -> None:
-        """Process an owner's report on its replicas. Only the leader acts on it.
+        """Process an owner's replica status report. This is a no-op except on the leader.
 
-        Owners repeat their reports while any of their slots is joint, so a new leader gets them
-        too.
+        Owners resend their reports while any of their slots is changing owners, so a new leader
+        also receives them.
         """
         if self._planner is not None:
             self._planner.receive(report, self.clock.now())
@@ -167,7 +168,7 @@ class OwnershipProposer:
         return b"\xc0"
 
     async def run(self) -> None:
-        """While leading, run the planner after each change, at each deadline and every second."""
+        """Run the planner on the leader after each change, and at least once per second."""
         while True:
             self._notified = trio.Event()
             if not self.leads():
@@ -193,7 +194,8 @@ class OwnershipProposer:
         if effects.command is None:
             return False
         is_accepted = False
-        with suppress(MicroosError):  # If the command did commit, the planner sees it in the state.
+        # If the command committed despite an error, the planner will see it in the ring state.
+        with suppress(MicroosError):
             await self.submit(effects.command)
             is_accepted = True
         now = self.clock.now()

@@ -71,13 +71,13 @@ class SeedResolver:
         return not all(map(is_literal, self._settings.seeds))
 
     def acceptors(self) -> tuple[Address, ...]:
-        """Return the sorted addresses that vote in bootstrap, or none if this node only joins."""
+        """Return the bootstrap acceptors' sorted addresses, or `()` if this node only joins."""
         if self._settings.bootstrap != "seeds" or self._has_single_dns_seed():
             return ()
         return tuple(sorted(self._addresses()))
 
     def problems(self, me: Address, name: str, missing: Mapping[Address, JoinOutcome]) -> list[str]:
-        """Return one sentence for each known problem with the seeds.
+        """Return a description of each known problem with the seeds.
 
         Args:
             me: This node's address.
@@ -86,7 +86,7 @@ class SeedResolver:
         """
         unresolved = [seed for seed in self._settings.seeds if seed not in self._found]
         found = [f"{seed} does not resolve to an address" for seed in unresolved]
-        # Seeds with the same problem share a sentence, and rejections come first.
+        # Group seeds that have the same problem into one message, and list rejections first.
         alike: dict[str, list[str]] = {}
         for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
             problem = self._problem(attempt, me, name)
@@ -106,7 +106,7 @@ class SeedResolver:
         return []
 
     def _problem(self, attempt: JoinOutcome, me: Address, name: str) -> str:
-        """Explain a join outcome, or return an empty string if the seed just needs more time."""
+        """Explain a failed join attempt, or return an empty string if there is nothing to fix."""
         label = self._settings.cluster
         match attempt.outcome:
             case "ok" | "rejected:leave":
@@ -123,7 +123,9 @@ class SeedResolver:
                 return "cannot be reached"
             case "rejected:name":
                 if attempt.holder == me:
-                    return f"the name {name!r} still belongs to the process that listened here"
+                    return (
+                        f"the name {name!r} is still held by the previous process at this address"
+                    )
                 return (
                     f"the name {name!r} is taken by the node at {attempt.holder}; "
                     "choose another name"
@@ -148,8 +150,8 @@ class SeedResolver:
                 )
             case "rejected:self":
                 return (
-                    "this is the node itself, or one with the same `advertise` or a copy of its "
-                    "data directory"
+                    "this is the node itself, or another node that uses the same `advertise` "
+                    "address or a copy of its data directory"
                 )
             case "rejected:foreign":
                 return "the process there is not a microos node"
@@ -157,7 +159,7 @@ class SeedResolver:
                 return f"rejected this node ({outcome.removeprefix('rejected:')})"
 
     def waiting(self, me: Address, *, seeds_ok: bool) -> str:
-        """Describe what this node is waiting for before it can belong to a cluster.
+        """Describe what this node is waiting for before it can join or bootstrap a cluster.
 
         Args:
             seeds_ok: Whether all seeds look healthy, in which case the seed list itself may be
@@ -179,12 +181,12 @@ class SeedResolver:
         return {each for found in self._found.values() for each in found}
 
     def _has_single_dns_seed(self) -> bool:
-        """Whether the only seed is a name, which may resolve differently on other nodes."""
+        """Return whether the only seed is a DNS name, which may resolve differently per node."""
         return len(self._settings.seeds) == 1 and self.has_names
 
 
 def is_literal(seed: str) -> bool:
-    """Return whether `HOST:PORT` needs no DNS lookup, being an IP address or localhost."""
+    """Return whether the host in `HOST:PORT` is an IP address or localhost, so needs no DNS."""
     try:
         ipaddress.ip_address(parse_address(seed).host)
     except ValueError:

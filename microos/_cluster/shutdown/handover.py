@@ -21,10 +21,10 @@ from microos.errors import ShutdownError
 from microos.settings import ShutdownSettings
 
 FIRST_REPORT_DELAY = 0.5
-"""Seconds before progress is first logged, so that an uneventful shutdown stays quiet."""
+"""Seconds before progress is first logged, so that a quick shutdown logs nothing."""
 
 REPORT_INTERVAL = 5.0
-"""Seconds between later progress reports."""
+"""Seconds between subsequent progress reports."""
 
 REMEDIES = {
     "stalled": "check the remaining nodes with `microos doctor`",
@@ -40,16 +40,18 @@ class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
     remaining: int
     """The amount of work left, in any unit. Each new minimum counts as progress."""
     description: str
-    """Names the data in logs and errors, such as `3000 keys in 412 slots`."""
+    """A description of the data for logs and errors, such as `3000 keys in 412 slots`."""
     has_recipient: bool
-    """Whether a remaining node could take the data. If not, this node warns and doesn't wait."""
+    """Whether a remaining node could accept the data. If not, shutdown only logs a warning."""
     marker: object = None
-    """Any change of this value also counts as progress, for work that `remaining` is too coarse
-    to show."""
+    """An opaque progress marker, for work that `remaining` is too coarse to reflect.
+
+    Any change in its value counts as progress.
+    """
     obstacle: str = ""
-    """What is holding the handover up, if the feature knows."""
+    """A description of what is blocking the handover, if known."""
     is_at_risk: bool = True
-    """False if giving up loses nothing, in which case it causes neither a warning nor an error."""
+    """Whether abandoning the handover could lose data. If not, no warning or error is reported."""
 
 
 class HandoverTracker:
@@ -98,18 +100,17 @@ class HandoverTracker:
                     self._emit(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
 
     def reason_to_give_up(self, now: float) -> str:
-        """Return `timeout` or `stalled` if waiting should end, otherwise an empty string."""
+        """Return `timeout` or `stalled` if the node should stop waiting, or an empty string."""
         limit = self._settings.drain_timeout
         if limit is not None and now >= self._began + limit:
             return "timeout"
         return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 
     def conclude(self, node_name: str, reason: str) -> ShutdownError | None:
-        """Log any data that is left behind, and return an error if it could have been moved.
+        """Log any data that wasn't handed over, and return an error if a recipient existed.
 
         Args:
-            reason: Why waiting ended early, as a key of `REMEDIES`, or an empty string if it
-                didn't.
+            reason: Why the node stopped waiting early, as a key of `REMEDIES`. Empty if it didn't.
         """
         at_risk = []
         for name, backlog in self._current.items():
@@ -126,7 +127,7 @@ class HandoverTracker:
             return None
         return ShutdownError(
             f"node {node_name!r} stopped without handing over {' and '.join(at_risk)}; this data "
-            f"has lost a replica and may be gone; {REMEDIES[reason]}",
+            f"has lost a replica and may be lost entirely; {REMEDIES[reason]}",
             reason=reason,
         )
 
@@ -134,5 +135,5 @@ class HandoverTracker:
         if reason == "stalled":
             return f"the handover made no progress for {self._settings.stall_timeout:g} s"
         if reason == "timeout":
-            return f"shutdown.drain_timeout ({self._settings.drain_timeout:g} s) ran out"
+            return f"shutdown.drain_timeout ({self._settings.drain_timeout:g} s) expired"
         return "the shutdown was aborted"

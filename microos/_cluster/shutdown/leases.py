@@ -38,7 +38,7 @@ class GracePeriodExceeded(msgspec.Struct, frozen=True):
 
 
 class ShutdownPhase:
-    """A point in the shutdown, which cancels some waits when it is reached."""
+    """A stage of the shutdown. Reaching it cancels the operations that are registered with it."""
 
     def __init__(self) -> None:
         self.is_reached = False
@@ -47,7 +47,7 @@ class ShutdownPhase:
 
     @contextmanager
     def cancels(self) -> Iterator[trio.CancelScope]:
-        """Cancel the block when this phase is reached, or immediately if it has been."""
+        """Cancel the `with` block when this phase is reached, or immediately if it already was."""
         with self._scopes.open() as scope:
             if self.is_reached:
                 scope.cancel()
@@ -72,15 +72,15 @@ class LeaseTracker:
         self.stopping = ShutdownPhase()
         self.closed = ShutdownPhase()
         self.overdue = ShutdownPhase()
-        """The grace period has run out. A shutdown that finishes in time never gets here."""
+        """Reached when the grace period expires while application code is still running."""
         self.has_code_ended = False
-        """Whether the node has shut down without leaving protected code running."""
+        """Whether all code running under a lease finished before the node shut down."""
         self._held: dict[object, tuple[str, NodeSession]] = {}
         self._unsettled: dict[object, None] = {}
         self._changed = trio.lowlevel.ParkingLot()
 
     def hold(self, owner: object, title: str, session: NodeSession) -> None:
-        """Record that code has started running under a lease, which `title` names in the log."""
+        """Record that code is running under a lease. `title` names the lease in log output."""
         self._held[owner] = title, session
 
     def drop(self, owner: object) -> None:
@@ -89,7 +89,7 @@ class LeaseTracker:
         self._changed.unpark_all()
 
     def expect_release(self, owner: object) -> None:
-        """Keep the node from leaving until `settle`, because the log may list it as an owner."""
+        """Delay shutdown until `settle` is called, because `owner` may still hold a lease."""
         self._unsettled[owner] = None
 
     def settle(self, owner: object) -> None:
@@ -99,13 +99,13 @@ class LeaseTracker:
     async def shut_down(
         self, deadline: float, drain_calls: Callable[[float], Awaitable[None]]
     ) -> None:
-        """Give application code its grace period, and wait for the release of its leases.
+        """Wait for application code to finish, and then for its leases to be released.
 
-        Cancelling this ends the grace period early.
+        Cancelling this method ends the grace period early.
 
         Args:
             deadline: The end of the grace period, on the node's clock.
-            drain_calls: Waits for the handlers of calls, and cancels them at the given time.
+            drain_calls: Waits for running RPC handlers, and cancels them at the given time.
         """
         self.stopping.reach()
         has_ended = False
@@ -118,8 +118,8 @@ class LeaseTracker:
             self._expire()
             if not has_ended:
                 self.overdue.reach()
-        # A release needs time to commit even if the grace period is used up, and waiting for it is
-        # pointless once the lease would have expired.
+        # Allow time for releases to commit even if the grace period has expired, but don't wait
+        # longer than the lease TTL.
         now, election = self._clock.now(), self._settings.raft.election_timeout_max
         deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
         with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
@@ -127,8 +127,9 @@ class LeaseTracker:
                 await self._changed.park()
 
     async def _wait_ended(self) -> None:
-        # Code that holds a lease may need further locks to finish, so they are granted for now.
-        # Waiting for those as well would never end while two threads take turns.
+        # Code that holds a lease may need more locks to finish, so keep granting them for now. Only
+        # wait for the current holders, because two threads alternating on a lock could otherwise
+        # delay the shutdown indefinitely.
         for owner in list(self._held):
             while owner in self._held:
                 await self._changed.park()

@@ -34,13 +34,13 @@ POLL_INTERVAL = 0.05
 """Seconds between polls of the handovers."""
 
 CLEANUP_TIMEOUT = 15.0
-"""Seconds allowed for all `on_leave` tasks together. Cutting them short loses no user data."""
+"""The total timeout in seconds for all `on_leave` tasks. Cancelling them loses no user data."""
 
 LEAVE_GOSSIP_TIMEOUT = 5.0
-"""Seconds to wait for gossip to spread the departure."""
+"""Seconds to wait for gossip to propagate this node's departure."""
 
 UNREACHABLE_CLOSE_TIMEOUT = 0.1
-"""Seconds that a client's links get to close if its cluster doesn't respond."""
+"""Seconds that a client waits for its links to close if the cluster is unreachable."""
 
 
 class ShutdownSequence:
@@ -95,29 +95,31 @@ class ShutdownSequence:
         self._on_leave.append(task)
 
     def add_handover(self, name: str, backlog: Callable[[], HandoverBacklog | None]) -> None:
-        """Keep a stopping node running while a feature hands over its data.
+        """Delay the node's exit until a feature has handed over its data.
 
         Args:
             name: Identifies the feature in logs and errors.
-            backlog: Returns what is left to hand over, or None if nothing is. It is polled
-                throughout the shutdown, and at least once after application code has ended.
+            backlog: Returns the data that remains to be handed over, or None if there is none. It
+                is polled throughout the shutdown, and at least once after application code has
+                finished.
         """
         self._backlogs[name] = backlog
 
     async def stop(self) -> None:
-        """Hand over the node's keys and leadership, then announce that it has left.
+        """Hand over the node's data and leadership, then announce its departure.
 
-        A voter with a data directory keeps its vote for its return, unless `leave_on_stop` is set.
+        A voter with a data directory remains a voter while it is stopped, unless `leave_on_stop` is
+        set.
         """
         is_last_run = self._settings.leave_on_stop or self._settings.data_dir is None
         await self._run_once(is_permanent=is_last_run and not self.has_successor)
 
     async def leave(self) -> None:
-        """Stop and give up the vote in the Raft group, because this node will not return."""
+        """Stop the node and permanently remove it from the Raft group."""
         await self._run_once(is_permanent=True)
 
     def abort(self) -> None:
-        """Stop waiting for application code and handovers, now or when the shutdown begins."""
+        """Skip the waits for application code and handovers in the current or next shutdown."""
         self._aborted_at = min(self._aborted_at, self._clock.now())
         self._drain_scope.cancel()
 
@@ -134,7 +136,7 @@ class ShutdownSequence:
         self._is_spread.set()
 
     async def _run_once(self, *, is_permanent: bool) -> None:
-        """Hand over and leave, or wait for the task that is already doing so."""
+        """Run the shutdown sequence, or wait for it if another task has already started it."""
         async with self._lock:
             if not self._has_left:
                 await self._leave(is_permanent=is_permanent)
@@ -154,10 +156,10 @@ class ShutdownSequence:
         await self._transport.links.bye(timeout)
 
     async def _hand_over_vote(self, *, is_permanent: bool) -> None:
-        """Wait until the Raft group can do without this node, and report if it can't."""
+        """Wait until the Raft group no longer needs this node, or report a failed handover."""
         clock, vote, settings = self._clock, self._vote, self._settings
         drain_timeout = settings.shutdown.drain_timeout
-        # Even a shutdown that was cut short has time for an ordinary change of the voters.
+        # Allow time for one normal reconfiguration, even if the shutdown was aborted or timed out.
         least = settings.raft.election_timeout_max
         began = self._members.shutdown_began
         limit = inf if drain_timeout is None else max(began + drain_timeout, clock.now() + least)
@@ -181,7 +183,7 @@ class ShutdownSequence:
         self.error = self.error or error
 
     async def _drain(self) -> None:
-        """Let application code finish while the data moves, and record an incomplete handover."""
+        """Drain application code and hand over data concurrently, recording any handover error."""
         clock, settings = self._clock, self._settings.shutdown
         began = self._members.shutdown_began = min(self._members.shutdown_began, clock.now())
         self._members.health.enter("draining")
@@ -189,7 +191,7 @@ class ShutdownSequence:
         handovers = HandoverTracker(self._backlogs, settings, self._emit, began)
         work_ended = trio.Event()
         reason = "aborted"
-        # A scope can be entered only once, and a cancelled `leave` is followed by another run.
+        # Cancel scopes are single-use, and this method runs again if `leave` was cancelled.
         self._drain_scope = trio.CancelScope()
         if self._aborted_at < inf:
             self._drain_scope.cancel()

@@ -1,15 +1,16 @@
-"""Keeps a departing node running until the Raft group can do without it.
+"""Delays a departing node's exit until the Raft group no longer needs it.
 
-A node with a data directory keeps its vote when it merely stops, because it is expected to return.
-It gives the vote up only if the remaining voters aren't a majority and another node with a data
-directory can take over. A node that leaves permanently waits until the group has removed it. The
-leader makes these changes (`raft/autopilot.py`); this module only waits for them.
+A voter with a data directory normally remains a voter when it stops, because it is expected to
+return. It is replaced only if the remaining voters don't form a majority and another node with a
+data directory can take over. A node that leaves permanently waits until it has been removed from
+the group. The leader makes these changes (`raft/autopilot.py`); this module only waits for them.
 
-Gossip is too slow to tell voters that stop at the same moment about each other, so each would rely
-on the others and the majority would be gone. A node therefore marks itself as departing first, and
-then asks the others directly (`_cluster/consensus/quorum_probe.py`). As in Dekker's algorithm, at
-least one of any two nodes sees the other's mark. For the same reason a learner waits until the
-leader knows of its departure, because it could otherwise be promoted just as it exits.
+Gossip is too slow to coordinate voters that shut down concurrently: each would assume that the
+others are staying, and the group would lose its quorum. A node therefore marks itself as departing
+first, and then queries the other voters directly (`_cluster/consensus/quorum_probe.py`). As in
+Dekker's algorithm, at least one of any two nodes sees the other's mark. For the same reason, a
+learner waits until the leader knows of its departure, because it could otherwise be promoted just
+as it exits.
 """
 
 from __future__ import annotations
@@ -29,11 +30,14 @@ from microos.raft.configuration import is_voter, voters
 from microos.raft.quorum import failure_tolerance
 
 STOP_TIMEOUT = 5.0
-"""Seconds that a node keeping its vote will wait while no leader is working on a replacement."""
+"""Seconds that a temporarily stopping voter waits if no leader is arranging its replacement."""
 
 LEAVE_TIMEOUT = 20.0
-"""Like `STOP_TIMEOUT`, for a node that leaves permanently. It is longer so that a sole voter
-outlasts a short partition, because the others could never elect a leader without it."""
+"""Like `STOP_TIMEOUT`, but for a node that is leaving permanently.
+
+It is longer so that a sole voter outlasts a brief partition, because the other nodes could never
+elect a leader without it.
+"""
 
 
 class VoteHandover:
@@ -88,7 +92,7 @@ class VoteHandover:
 
     @property
     def deadline(self) -> float:
-        """When to give up, on the node's clock. It is extended while other nodes catch up."""
+        """The time at which to stop waiting. It is extended while other nodes are catching up."""
         timeout = LEAVE_TIMEOUT if self._is_permanent else STOP_TIMEOUT
         timeout = max(timeout, 3 * self._settings.raft.election_timeout_max)
         stall_timeout = max(timeout, self._settings.shutdown.stall_timeout)
@@ -103,23 +107,25 @@ class VoteHandover:
         return is_voter(self._log.configuration, self._node) or self._leads()
 
     def _is_replaceable(self) -> bool:
-        """Return whether the group depends on this vote, and has a leader that could move it."""
+        """Return whether the group needs this node's vote and has a leader that can reassign it."""
         is_led = self._log.leader is not None and self._is_needed()
         return is_led and bool(self._staying()) and not self._has_majority()
 
     def _is_complete(self) -> bool:
-        """Return whether the group can work without this node, or further waiting wouldn't help."""
+        """Return whether this node is no longer needed, or waiting longer wouldn't help."""
         if not self._is_needed():
             return not any(pong.counts_on_sender for pong in self._pongs.values())
         configuration, staying = self._log.configuration, self._staying()
         if not staying:
-            # A dead member may only be cut off. Without this vote it could never elect a leader.
+            # A member that appears dead may only be partitioned, and could never elect a leader
+            # without this node's vote.
             return not (self._is_permanent and self._may_any_return())
         if self._has_majority():
             return not (self._is_permanent or self._leads())
         if self._is_permanent or configuration.outgoing:
             return False
-        # Only a node with a data directory may replace a voter that returns with its own.
+        # A voter that will return with its data may only be replaced by a node with a data
+        # directory.
         spares = sum(
             member.durable is not False and not is_voter(configuration, node_id)
             for node_id, member in staying.items()
@@ -127,7 +133,7 @@ class VoteHandover:
         return not spares or failure_tolerance(configuration, staying) + spares < 0
 
     def backlog(self) -> HandoverBacklog | None:
-        """Return the vote as a backlog if it could have been transferred but hasn't been."""
+        """Return a backlog for this node's vote if its transfer is possible but incomplete."""
         if self._is_complete() or not self._is_replaceable():
             return None
         return HandoverBacklog(
@@ -137,7 +143,7 @@ class VoteHandover:
         )
 
     def warning(self) -> MajorityStopped | None:
-        """Return a warning if this node leaves running nodes behind without a majority."""
+        """Return a warning if this node's exit leaves the running nodes without a quorum."""
         running = [node_id for node_id, pong in self._pongs.items() if not pong.is_stopping]
         configuration = self._log.configuration
         if not running or not self._is_needed() or self._has_majority():
@@ -170,10 +176,10 @@ class VoteHandover:
         return bool(configuration.voters) and failure_tolerance(configuration, confirmed) >= 0
 
     def _may_any_return(self) -> bool:
-        """Return whether a member of the group is considered dead but could still come back.
+        """Return whether a Raft group member is considered dead but could still return.
 
-        If a refused connection has proven that its process exited, it can only return with a data
-        directory.
+        A member whose process is known to have exited, because it refused a connection, can only
+        return if it has a data directory.
         """
         views = self._members.adverts.group()
         ended = {m.node_id for m in self._members.all() if m.is_refused}

@@ -36,30 +36,31 @@ from microos.ring.epochs import DecommissionOwners
 from microos.settings import Settings
 
 POLL_INTERVAL = 0.05
-"""Seconds between checks of the directory's lock, or of a replacement worker that is starting."""
+"""Seconds between polls of the directory lock, or of a replacement worker's startup."""
 
 RETRY_DELAY = 1.0
 """Seconds before a failed takeover or an unfinished cleanup is tried again."""
 
 REFRESH_INTERVAL = 0.2
-"""The minimum number of seconds between reads of the registrations."""
+"""The minimum number of seconds between reads of the worker registrations."""
 
 RunMember = Callable[[Settings, SystemDisk, Callable[[Kernel], Awaitable[None]]], Awaitable[None]]
 
 
 class DirectorySharing:
-    """One process's part in a shared directory.
+    """Coordinates this process's use of a data directory that it shares with sibling workers.
 
     Args:
-        settings: The application's settings, which describe the directory's member.
-        run_member: Runs a node without services on a disk until the given callback returns.
+        settings: The application's settings, which configure the directory's member.
+        run_member: Runs a node without services on the given disk until the callback returns.
     """
 
     def __init__(
         self, siblings: SiblingRegistry, settings: Settings, run_member: RunMember
     ) -> None:
         if siblings.parent is not None and settings.seeds and not settings.ring.zone:
-            # Workers fail together with their machine, so replicas must go to other machines.
+            # Workers on one host fail together, so make each host a zone to spread replicas across
+            # hosts.
             host = parse_address(settings.advertise or settings.bind).host
             settings = settings.replace(ring={"zone": host})
         self.member_settings = settings
@@ -92,9 +93,10 @@ class DirectorySharing:
                 own.quorum_probe.restarts_voter = True
 
     async def _take_over(self, own: Kernel) -> None:
-        """Run the directory's member once its lock is free.
+        """Take over as the directory's member once the directory lock is released.
 
-        This continues while `own` stops, because its handlers and its handover need the log.
+        This task keeps running while `own` shuts down, because its handlers and its data handover
+        depend on the Raft log.
         """
         clock, reported = own.runtime.clock, ""
         while True:
@@ -103,7 +105,8 @@ class DirectorySharing:
             try:
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
-                # `open` must report a wrong cluster label, for example, or an incomplete handover.
+                # Propagate errors that `open` must report, such as a wrong cluster label or an
+                # incomplete handover.
                 if not own.readiness.is_ready or isinstance(error, ShutdownError):
                     raise
                 if str(error) != reported:
@@ -118,7 +121,7 @@ class DirectorySharing:
             disk = await SystemDisk.acquire(self._siblings.directory)
         except StorageError as error:
             if error.reason == "locked":
-                return  # A sibling got there first.
+                return  # Another worker acquired the lock first.
             raise
         try:
             settings = self.member_settings.replace(ring={"participate": False})
@@ -128,11 +131,11 @@ class DirectorySharing:
                 await disk.close()
 
     async def _connect_member(self, own: Kernel, member: Kernel) -> None:
-        """Connect the member that this process has just started to all workers, until cancelled."""
+        """Keep the newly started member connected to all workers, until cancelled."""
         own.telemetry.emit("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
         member.members.update_seeds([own.local.address], [])
         try:
-            with suppress(OSError):  # The member still dials the siblings itself.
+            with suppress(OSError):  # If publishing fails, the member still dials the siblings.
                 addresses = [own.local.address, member.local.address]
                 await self._siblings.publish(addresses, own.node_id, is_observer=True)
             await self._follow_siblings(member)
@@ -140,10 +143,11 @@ class DirectorySharing:
             await self._check_for_successor(member)
 
     async def _follow_siblings(self, node: Kernel) -> None:
-        """Use the live siblings as seeds for `node` and, if it's the member, clean up dead ones.
+        """Use the live sibling workers as seeds for `node`.
 
-        Every process publishes its address before it reads those of the others, so of any two
-        processes at least one finds the other.
+        If `node` is the directory's member, also remove the workers that have exited. Every process
+        publishes its address before it reads the other registrations, so at least one of any two
+        processes discovers the other.
         """
         clock, changed = node.runtime.clock, trio.Event()
         node.members.on_change(lambda: changed.set())
@@ -170,14 +174,14 @@ class DirectorySharing:
                 await changed.wait()
 
     async def prepare_stop(self, own: Kernel) -> None:
-        """Do whatever must happen before this process's own node shuts down."""
+        """Coordinate with sibling workers before this process's own node shuts down."""
         with trio.CancelScope(shield=True):
             await self._wait_for_replacement(own)
             if not own.settings.raft.observer:
                 await self._check_for_successor(own)
 
     async def _check_for_successor(self, member: Kernel) -> None:
-        """Let the directory's member keep its vote if a sibling is about to restart it."""
+        """Let the directory's member remain a voter if a sibling worker is about to restart it."""
         with trio.CancelScope(shield=True), suppress(OSError):
             live, _ = await self._siblings.read()
             member.shutdown.has_successor = bool(self._siblings.staying(live))
@@ -185,14 +189,16 @@ class DirectorySharing:
     async def _wait_for_replacement(self, own: Kernel) -> None:
         """Keep the last worker running until its replacement can take over the in-memory data.
 
-        A server doesn't wait for new workers before it stops the old ones. That happens on
-        gunicorn's SIGHUP, and when evenly loaded workers reach their request limit together.
+        Application servers don't wait for new workers to start before stopping the old ones. All
+        workers can therefore stop at once, for example when gunicorn receives SIGHUP or when evenly
+        loaded workers reach their request limit together.
         """
         siblings, clock = self._siblings, own.runtime.clock
         if siblings.parent is None or own.settings.client or not own.settings.ring.participate:
             return
         began = clock.now()
-        # A server starts a replacement only after the old worker has exited, so one must go first.
+        # The server only starts a replacement after a worker exits, so a sole worker must not wait
+        # for one.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
             while own.readiness.is_ready:
@@ -211,16 +217,16 @@ class DirectorySharing:
 
 
 async def _retire(member: Kernel, node_id: NodeId) -> bool:
-    """Remove a worker that has exited from the cluster; return whether that is complete.
+    """Remove an exited worker from the cluster, and return whether the removal is complete.
 
-    A node that is merely unreachable may return, so the ring waits for an operator if most owners
-    of a key are dead. The released lock proves that this one won't.
+    The ring normally waits for an operator if most owners of a key are dead, because an unreachable
+    node may return. Here, the released file lock proves that the worker has exited.
     """
     if not member.readiness.is_ready:
         return False
     state = next((each.state for each in member.members.all() if each.node_id == node_id), None)
     if state is MemberState.ALIVE:
-        return False  # Gossip hasn't noticed yet, or this directory is a copy.
+        return False  # Gossip hasn't detected the exit yet, or this directory was copied.
     if state in (MemberState.SUSPECT, MemberState.DEAD):
         member.members.forget(node_id)
         return False
@@ -230,7 +236,7 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         for each in ring.owners()
         if each.node_id == node_id and each not in ring.decommissioned
     )
-    if owners and state is None:  # After a full stop, gossip has never heard of the worker.
+    if owners and state is None:  # A full cluster restart erases the worker from gossip.
         with suppress(MicroosError):
             await member.log.execute(
                 OwnershipMachine, DecommissionOwners(owners), timeout=RETRY_DELAY

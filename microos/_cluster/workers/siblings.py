@@ -41,12 +41,15 @@ T = TypeVar("T")
 SUBDIRECTORY = "workers"
 
 REPLACEMENT_STARTUP = 10.0
-"""Seconds that a new worker may sit idle without opening its node before a stopping worker gives up
-on it. The wait needs a bound because a `blocking.lazy` node opens only when it is first used. Time
-spent running or waiting for a CPU doesn't count, so slow imports on a busy machine lose no data."""
+"""Seconds that a stopping worker waits for an idle replacement to open its node.
+
+The wait must be bounded because a `blocking.lazy` node opens only on first use. Time that the
+replacement spends running or waiting for a CPU isn't counted, so slow imports on a busy host don't
+cause data loss.
+"""
 
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
-"""Modules whose child processes run unrelated tests, although they look like workers."""
+"""Test runner modules, whose child processes look like workers but must not share a cluster."""
 
 PF_FORKNOEXEC = 0x40
 """The process flag for "forked but didn't exec" (include/linux/sched.h)."""
@@ -56,7 +59,7 @@ STATE, FLAGS, START_TIME, START_STACK = 3, 9, 22, 28
 
 
 class WorkerRegistration(msgspec.Struct, frozen=True):
-    """What a process publishes to the others that share its directory."""
+    """The information that a process publishes to the other workers in its directory."""
 
     pid: int
     network: str
@@ -124,7 +127,7 @@ class SiblingRegistry:
     """This process's registration in a shared directory, and its view of the other registrations.
 
     Args:
-        parent: The PID of the server that this process is a worker of, if any.
+        parent: The PID of the parent application server, or None if this process isn't a worker.
     """
 
     def __init__(self, directory: Path, own: WorkerRegistration, parent: int | None) -> None:
@@ -145,11 +148,11 @@ class SiblingRegistry:
         """Register this process, and lock the directory if it is free.
 
         Returns:
-            The registration, or None if the process shares nothing; and the directory, or None if a
-            sibling holds it or there is none.
+            A `(registry, disk)` tuple. `registry` is None if this process doesn't share a
+            directory. `disk` is None if there is no directory or a sibling has locked it.
 
         Raises:
-            StorageError: If the directory is unusable, or in use by something other than a sibling.
+            StorageError: If the directory is unusable, or is in use by an unrelated process.
         """
         parent = parent_server()
         own = WorkerRegistration(
@@ -160,10 +163,11 @@ class SiblingRegistry:
             try:
                 return siblings, await siblings._enter()
             except OSError:
-                # A node must be able to restart on a full disk. If the directory is unusable for
-                # another reason, this call explains it.
+                # Continue without registering, because a node must be able to restart on a full
+                # disk. If the directory is unusable for another reason, `acquire` raises a
+                # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
-        # With seeds, workers need each other only to share a fixed port.
+        # If seeds are configured, workers only need to coordinate when they share a fixed port.
         if parent is None or (settings.seeds and not parse_address(settings.bind).port):
             return None, None
         try:
@@ -183,8 +187,8 @@ class SiblingRegistry:
             ) from error
 
     async def _enter(self) -> SystemDisk | None:
-        # Nobody registers while the folder is locked. A directory that is locked although no
-        # registration is live therefore belongs to a daemon, and not to a worker that is starting.
+        # No process can register while we hold the folder lock. If the directory is locked but has
+        # no live registration, it therefore belongs to a daemon rather than to a starting worker.
         disk = None
         with trio.CancelScope(shield=True):
             folder = await _in_thread(self._lock_folder)
@@ -259,13 +263,14 @@ class SiblingRegistry:
         return [each for each in live if each.pid != self._own.pid and not each.is_stopping]
 
     async def try_to_stop(self, able: Collection[NodeId], *, expects_replacement: bool) -> bool:
-        """Register as stopping and return True, unless this worker should wait for another one.
+        """Mark this worker as stopping and return True, or return False if it must keep waiting.
 
-        The decision is atomic, so of several workers that stop together exactly one is the last.
+        The check and the update are atomic, so when several workers stop concurrently, exactly one
+        of them sees itself as the last.
 
         Args:
-            able: The nodes that could take over keys now.
-            expects_replacement: Whether the server will start workers that aren't running yet.
+            able: The nodes that are currently able to take over this worker's keys.
+            expects_replacement: Whether the server is expected to start more workers.
         """
 
         def decide() -> bool:
@@ -297,7 +302,7 @@ class SiblingRegistry:
         await _in_thread(close)
         _claims.pop(self.directory, None)
 
-    # The remaining methods block, and run in a thread.
+    # The methods below block, so they run in a worker thread.
 
     def _lock_folder(self, *, create: bool = True) -> _UninheritedFile:
         while True:
@@ -357,7 +362,7 @@ class SiblingRegistry:
         return live, ended
 
     def _starting_workers(self) -> set[int]:
-        """Return the server's processes that are newer than this node and may be starting."""
+        """Return the PIDs of recently spawned sibling processes that may still be starting."""
         found = set()
         now = time.clock_gettime(time.CLOCK_BOOTTIME)
         for children in Path(f"/proc/{self.parent}/task").glob("*/children"):
@@ -400,11 +405,11 @@ def _network() -> str:
 
 
 def parent_server() -> int | None:
-    """Return the PID of the server that this process is a worker of, or None if it isn't one.
+    """Return the PID of the parent application server, or None if this process isn't a worker.
 
-    A worker is started by `multiprocessing` (uvicorn) or forked from the same application
-    (gunicorn, Celery). Shells, systemd and pytest-xdist exec their children instead, and those are
-    unrelated to each other.
+    A worker is either started by `multiprocessing` (uvicorn) or forked from the same application
+    (gunicorn, Celery). Shells, systemd and pytest-xdist exec their children instead, so those
+    children are treated as unrelated.
     """
     if any(runner in sys.modules for runner in TEST_RUNNERS):
         return None
@@ -414,8 +419,9 @@ def parent_server() -> int | None:
     own, parent = _stat(os.getpid()), os.getppid()
     if not int(own.get(FLAGS, 0)) & PF_FORKNOEXEC:
         return None
-    # A daemonized process is forked too, but init has adopted it. The parent's stack address is
-    # hidden from a worker that has dropped privileges, and process titles change the command line.
+    # A daemonized process is also forked, but is reparented to init, so check that the parent runs
+    # the same program. No single test is reliable: dropping privileges hides the parent's stack
+    # address, and setting a process title changes the command line.
     is_worker = (
         "gunicorn.arbiter" in sys.modules
         or _stat(parent).get(START_STACK) == own[START_STACK]
@@ -439,7 +445,7 @@ def has_reached_request_limit() -> bool:
 
 
 def _stat(pid: int) -> dict[int, str]:
-    """Return the fields of /proc/PID/stat by number, or nothing if there is no such process."""
+    """Return the fields of /proc/PID/stat by number, or an empty dict if the process is gone."""
     try:
         line = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
@@ -448,7 +454,7 @@ def _stat(pid: int) -> dict[int, str]:
 
 
 def _runnable_seconds(pid: int) -> float:
-    """Return how long a process has run or waited for a CPU, or 0 if the kernel doesn't say."""
+    """Return the seconds that a process has spent running or runnable, or 0 if unavailable."""
     try:
         running, waiting, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
     except OSError:
@@ -464,7 +470,7 @@ def _command_line(pid: int) -> bytes:
 
 
 def _temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
-    """Return the directory for the workers of `parent`, and remove those of exited servers."""
+    """Return the temporary directory for `parent`'s workers, and clean up orphaned directories."""
     root = private_directory()
     for stale in root.glob("workers-*"):
         with suppress(OSError, ValueError):
@@ -495,7 +501,7 @@ os.register_at_fork(after_in_child=_claims.clear)
 
 
 def _remove_directory(directory: Path) -> None:
-    """Rename the directory before deleting it, so that a starting worker sees all of it or none."""
+    """Remove a directory, renaming it first so that no worker sees it partially deleted."""
     removed = directory.with_name(f"workers-0-1-{os.urandom(8).hex()}")
     directory.rename(removed)
     shutil.rmtree(removed, ignore_errors=True)

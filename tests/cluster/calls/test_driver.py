@@ -210,7 +210,7 @@ async def test_a_leaving_node_responds_to_calls_that_have_just_arrived(
         await trio.sleep(LATENCY)
         response = a.calls.attempt(b.node, "task", b"", inf)
         await b.calls.drain(b.clock.now())
-        with trio.fail_after(TICK), pytest.raises(UnavailableError, match="the node is leaving"):
+        with trio.fail_after(TICK), pytest.raises(UnavailableError, match="node is shutting down"):
             await response
         nursery.cancel_scope.cancel()
 

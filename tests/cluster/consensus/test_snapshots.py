@@ -157,7 +157,7 @@ async def test_more_bytes_than_offered_are_a_protocol_error() -> None:
     wire = await wire_with_snapshot()
     wire.follower.receive(encode(SnapshotOffer(1, MESSAGE, 4, 0)), LEADER)
 
-    with pytest.raises(RemoteProtocolError, match="expected a snapshot of 4 bytes"):
+    with pytest.raises(RemoteProtocolError, match="exceeds its announced size of 4 bytes"):
         wire.follower.receive(encode(SnapshotPiece(1, 0, b"12345")), LEADER)
     with pytest.raises(RemoteProtocolError):
         wire.follower.receive(encode(SnapshotOffer(1, MESSAGE, limits.SNAPSHOT_MAX + 1, 0)), LEADER)
