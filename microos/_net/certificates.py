@@ -8,8 +8,8 @@ without depending on any other node, even before the cluster exists. A certifica
 a holder of a cluster key claims this node ID. As with the shared datagram key, a malicious member
 can impersonate others.
 
-A connecting outsider sees our certificate before presenting its own, so the name in it is
-encrypted with the cluster key (`_security/keyring.py`):
+An unauthenticated client sees our certificate before presenting its own, so the subject alternative
+name is encrypted with the cluster key (`_security/keyring.py`):
 
 | | subject alternative name (exactly one, percent-encoded, then encrypted) |
 |---|---|
@@ -17,9 +17,9 @@ encrypted with the cluster key (`_security/keyring.py`):
 | CLI | `spiffe://<label>/control` |
 
 All keys are Ed25519 and all numbers have a fixed width, because the simulator relies on every
-handshake having the same size. Certificates don't expire, but become invalid when their key is
-removed: `tls.py` disables OpenSSL's time check, and the dates used here are RFC 5280's values for
-"no expiration".
+handshake having the same size. Certificates don't expire, but become invalid when the cluster key
+that signed them is removed: `tls.py` disables OpenSSL's time check, and the dates used here are RFC
+5280's values for "no expiration".
 
 In a cluster with join tokens, a node's certificates contain its registered key (`MemberKey`). Every
 peer checks that key, so members can't impersonate each other (`_cluster/admission/admission.py`).
@@ -55,7 +55,7 @@ CONTROL = ""
 SERIAL_BITS = 64
 
 ENCRYPTED_PREFIX = "microos:"
-"""The URI scheme of an encrypted name."""
+"""The URI scheme that marks an encrypted subject alternative name."""
 
 _BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
@@ -86,14 +86,14 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
             case ["spiffe:", "", cluster, "control"] if cluster == quote(label, safe=""):
                 return CONTROL
     raise DecryptionError(
-        f"expected a certificate that names one node in cluster {label!r}, "
-        f"got {len(names)} names, or one from another cluster",
+        f"the certificate must identify exactly one node in cluster {label!r} "
+        f"(subject alternative names found: {len(names)})",
         reason="unauthenticated",
     )
 
 
 def service_of(names: Sequence[tuple[str, str]]) -> str:
-    """Return the service in a certificate that `node_of` accepted, or "" for the CLI."""
+    """Return the service name in a certificate that `node_of` accepted, or "" for the CLI."""
     parts = names[0][1].split("/")
     return unquote(parts[4]) if parts[3] == "svc" else ""
 
@@ -127,7 +127,7 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
 
 
 def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
-    """Return the CA certificate for the key `id`, which is identical on every node."""
+    """Return the CA certificate for cluster key `id`. Every node derives the same certificate."""
     key = Ed25519PrivateKey.from_private_bytes(seed)
     public = key.public_key()
     return (
@@ -143,20 +143,20 @@ def ca_certificate(seed: bytes, id: int) -> x509.Certificate:
 def leaf_certificate(
     seed: bytes, id: int, uri: str, *, secret: bytes, serial: int
 ) -> tuple[bytes, bytes]:
-    """Return a PEM certificate and its private key, signed by the CA for the key `id`.
+    """Return a PEM certificate and its private key, signed by the CA for cluster key `id`.
 
     Args:
-        seed: The CA's seed.
-        uri: The result of `encrypt_uri`.
+        seed: The seed of the CA's private key.
+        uri: The encrypted subject alternative name, as returned by `encrypt_uri`.
         secret: 32 random bytes to use as the private key.
-        serial: 64 random bits, unique to this certificate.
+        serial: A random 64-bit serial number, unique to this certificate.
     """
     authority_key = Ed25519PrivateKey.from_private_bytes(seed)
     key = Ed25519PrivateKey.from_private_bytes(secret)
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
-    # Setting the bit above the serial keeps its width, and thus the certificate's size, constant.
+    # Set an extra high bit so that the serial number, and thus the certificate, has a fixed size.
     certificate = (
         _certificate_builder(x509.Name([]), _authority_name(id), 1 << SERIAL_BITS | serial)
         .public_key(key.public_key())
@@ -175,8 +175,8 @@ def public_key_of(certificate: bytes) -> bytes:
     """Return the public key in a verified, DER-encoded certificate.
 
     Raises:
-        DecryptionError: If it isn't an Ed25519 key. Any holder of the cluster key could sign such a
-            certificate.
+        DecryptionError: If the key isn't an Ed25519 key. Verification doesn't rule this out,
+            because any holder of the cluster key can sign arbitrary certificates.
     """
     try:
         key = x509.load_der_x509_certificate(certificate).public_key()
@@ -190,7 +190,7 @@ def public_key_of(certificate: bytes) -> bytes:
 
 
 class MemberKey:
-    """A member's private key, whose public half is registered with the cluster.
+    """A member's key pair, whose public key is registered with the cluster.
 
     Args:
         secret: 32 random bytes, which are also the private key of the member's certificates.
@@ -202,13 +202,13 @@ class MemberKey:
         self._exchange_key = X25519PrivateKey.from_private_bytes(exchange_secret)
         self._signing = Ed25519PrivateKey.from_private_bytes(secret)
         self.public = self._signing.public_key().public_bytes_raw() + self._exchange_public_key()
-        """64 bytes: the Ed25519 key in its certificates, then the X25519 key for `encrypt_for`."""
+        """The Ed25519 public key followed by the X25519 public key, 64 bytes in total."""
 
     def _exchange_public_key(self) -> bytes:
         return self._exchange_key.public_key().public_bytes_raw()
 
     def sign(self, data: bytes) -> bytes:
-        """Return a 64-byte signature, which `is_signed` verifies."""
+        """Sign `data` and return a 64-byte signature that can be verified with `is_signed`."""
         return self._signing.sign(data)
 
     def decrypt(self, ciphertext: bytes) -> bytes:
@@ -236,12 +236,13 @@ def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
 
 
 def encrypt_for(member: bytes, data: bytes, secret: bytes) -> bytes:
-    """Encrypt data so that only one member can decrypt it.
+    """Encrypt data so that only the given member can decrypt it.
 
-    The result is an ephemeral X25519 key followed by the ciphertext, 48 bytes longer than `data`.
+    The result is an ephemeral X25519 public key followed by the ciphertext, and is 48 bytes longer
+    than `data`.
 
     Args:
-        member: The recipient's `MemberKey.public`. If it is invalid, the result is empty.
+        member: The recipient's `MemberKey.public`. If this key is invalid, the result is empty.
         secret: 32 random bytes, which must not be reused.
     """
     own, public = X25519PrivateKey.from_private_bytes(secret), member[32:]

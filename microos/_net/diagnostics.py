@@ -6,7 +6,7 @@ from microos._base.types import Address, BootId, NodeId
 
 
 class LinkUp(msgspec.Struct, frozen=True):
-    """A link to a process was established."""
+    """A link to a peer process was established."""
 
     node_id: NodeId
     boot: BootId
@@ -14,16 +14,16 @@ class LinkUp(msgspec.Struct, frozen=True):
     """The address that the peer listens on, according to its `Hello`."""
     inbound: bool
     service: str = ""
-    """The peer process's first service."""
+    """The name of the peer's first service."""
 
 
 class LinkLost(msgspec.Struct, frozen=True):
-    """The link to a process has closed, and no other connection has replaced it."""
+    """The link to a peer process has closed, and no other connection has replaced it."""
 
     node_id: NodeId
     boot: BootId
     clean: bool
-    """Whether either side sent `Bye`. If not, the process may have died."""
+    """Whether either side closed the link gracefully. If not, the peer may have crashed."""
 
 
 class DialFailed(msgspec.Struct, frozen=True):
@@ -46,15 +46,17 @@ class DuplicateNodeId(msgspec.Struct, frozen=True):
 
 
 class ForeignTraffic(msgspec.Struct, frozen=True):
-    """We received data that isn't the microos protocol or belongs to another cluster."""
+    """This node received traffic that uses another protocol or belongs to another cluster."""
 
     _logged_as = ("warning", "foreign")
 
     source: Address
     what: str
-    """One of `http`, `foreign`, `malformed`, `silent` and `wrong_cluster`; the encryption failures
-    `plain`, `encrypted` and `unauthenticated`; or, for datagrams only, `unknown_key`, `forged` and
-    `replayed`.
+    """The kind of traffic.
+
+    This is `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`, or, for encryption
+    failures, `plain`, `encrypted` or `unauthenticated`. Datagrams can also be `unknown_key`,
+    `forged` or `replayed`.
     """
 
 
@@ -68,7 +70,7 @@ LinkDiagnostic = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraff
 
 
 class DialResult(msgspec.Struct, frozen=True):
-    """The result of one dial."""
+    """The result of an outbound connection attempt."""
 
     outcome: str
     """How the dial ended.

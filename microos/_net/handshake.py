@@ -12,8 +12,8 @@ If the cluster has a secret, a TLS handshake comes first and protects all of the
 The dialer decides whether the connection becomes a link after it has read the peer's `Hello`, so
 dialing just to probe an address never disturbs an active link.
 
-`Bye` is its sender's last frame, and the receiver responds by closing the connection. The sender
-keeps reading until then, so that a TCP reset can't destroy data in flight.
+`Bye` is always the last frame that a node sends, and the receiver responds by closing the
+connection. The sender keeps reading until then, so that a TCP reset can't destroy data in flight.
 
 A machine that doesn't have the cluster's keys yet sends `AdmissionRequest` instead of `Hello`
 (`_cluster/admission/admission.py`).
@@ -59,7 +59,7 @@ _Reason = Annotated[str, msgspec.Meta(pattern="^[a-z_]{1,32}$")]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Introduces a node. This is the first frame in each direction."""
+    """Identifies a node to its peer. This is the first frame in each direction."""
 
     node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=NODE_ID_LENGTH)]
     boot: Annotated[BootId, msgspec.Meta(ge=1)]
@@ -67,15 +67,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     address: Address
     """The address that the node listens on, as opposed to its connection's source address."""
     label: Annotated[str, msgspec.Meta(max_length=limits.LABEL_LENGTH)]
-    """The full cluster label, of which the preface carries only a 32-bit hash."""
+    """The full cluster label. The preface carries only its 32-bit hash."""
     cluster: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The cluster ID, which is empty before bootstrap."""
     version: int = wire.VERSION
     """The highest protocol version that the node supports."""
     service: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)] = ""
-    """The process's first service, which identifies it to the authorization policy."""
+    """The name of the node's first service, which is its identity in authorization policies."""
     age: float = 0.0
-    """The process's uptime in seconds. If two processes share a node ID, the younger one exits."""
+    """The process's uptime in seconds. If two processes share a node ID, the newer one exits."""
 
 
 class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -92,9 +92,9 @@ class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
     address: Address
     """The member's address at the time it joined."""
     services: tuple[str, ...] = ()
-    """The services that the member may announce. Empty means that it may announce any."""
+    """The services that the member may announce. If empty, there is no restriction."""
     token: bytes = b""
-    """The SHA-256 of its join token's secret."""
+    """The SHA-256 hash of the secret in the member's join token."""
     since: int = 0
     """When the member joined, as Unix time."""
     revoked: int = 0
@@ -102,7 +102,7 @@ class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Requests the cluster's keys, for a new member or for one that has been offline."""
+    """Requests the cluster's keys when a node first joins or returns after being offline."""
 
     member: RegisteredMember
     token: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
@@ -113,17 +113,17 @@ class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The cluster's keys and registered members."""
 
     secrets: Annotated[tuple[_Key, ...], msgspec.Meta(min_length=1, max_length=limits.KEYS_MAX)]
-    """The first secret encrypts stored values, and the others decrypt older ones."""
+    """The first secret encrypts stored values. The rest are only used to decrypt older values."""
     number: int
     traffic: _Key
     """The key that encrypts all traffic. `number` increases each time it is rotated."""
     changes: int
-    """How many times the membership has changed."""
+    """The number of changes made to the member registry so far."""
     members: tuple[RegisteredMember, ...]
 
 
 class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """A liveness probe. Any frame counts as a response, and `LinkAck` guarantees one."""
+    """A liveness probe. The peer replies with `LinkAck`, but any frame counts as a response."""
 
     number: int
 
@@ -135,7 +135,7 @@ class LinkAck(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class Bye(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """The sender's last frame.
+    """Closes a connection gracefully. This is always the sender's last frame.
 
     `reason` is `leave`, `duplicate`, `protocol`, or the reason for rejecting a `Hello`.
     """
@@ -154,26 +154,26 @@ def link_frame(message: LinkMessage) -> bytes:
 
 
 def is_valid_address(address: Address) -> bool:
-    """Return whether a received address is valid."""
+    """Return whether an address received from a peer has a valid host length and port."""
     return 0 < len(address.host) <= HOST_LENGTH and 0 < address.port <= 65535
 
 
 class HandshakeConnection:
-    """A new stream, which is read one message at a time until the handshake completes."""
+    """A new connection, which is read one message at a time until the handshake completes."""
 
     def __init__(self, stream: ByteStream) -> None:
         self.stream = stream
         self.certified_node: str | None = None
         """The node ID in the peer's certificate: "" for the CLI, or None without TLS."""
         self.certified_service = ""
-        """The service in that certificate, or the node's name if it has no service."""
+        """The service name in the peer's certificate, or its node name if it has no service."""
         self.certified_key = b""
-        """The public key in that certificate."""
+        """The public key in the peer's certificate."""
         self.reader = FrameReader()
         self._frames: deque[tuple[Channel, bytes]] = deque()
 
     async def first_bytes(self) -> bytes:
-        """Return the 8 bytes of the preface, or fewer if they can't be one.
+        """Read the 8-byte preface, stopping early at EOF or if the magic number is wrong.
 
         This never reads past the preface, because a TLS session may need the bytes that follow.
         """
@@ -211,9 +211,9 @@ class HandshakeConnection:
                 raise trio.BrokenResourceError("the connection closed during the handshake")
             self._frames.extend(self.reader.feed(data))
             size += len(data)
-            if not self._frames and size > MESSAGE_MAX:  # Don't buffer much for an unknown peer.
+            if not self._frames and size > MESSAGE_MAX:  # Limit buffering for unknown peers.
                 raise RemoteProtocolError(
-                    f"expected a link message, got {size} bytes of another frame"
+                    f"expected a link message, got an oversized frame ({size} bytes so far)"
                 )
         channel, body = self._frames.popleft()
         if channel is not Channel.LINK:
@@ -223,15 +223,16 @@ class HandshakeConnection:
         return decode_link_message(body)
 
     def take_frames(self) -> list[tuple[Channel, bytes]]:
-        """Remove and return the frames that arrived along with the last message."""
+        """Remove and return the frames that were buffered after the last handshake message."""
         frames = list(self._frames)
         self._frames.clear()
         return frames
 
     async def send_and_close(self, data: bytes) -> None:
-        """Send final data, wait for the peer to close, then close. The caller sets the timeout.
+        """Send `data`, wait for the peer to close the connection, and then close our end.
 
-        Closing with unread input would send a TCP reset, which could overtake the data.
+        Closing with unread input would send a TCP reset, which could make the peer discard the
+        data. The caller is responsible for applying a timeout.
         """
         await self.stream.send_all(data)
         while await self.stream.receive_some(CHUNK):

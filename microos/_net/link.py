@@ -1,15 +1,15 @@
-"""A connection in use as a link, with its reader, writer and liveness checks.
+"""An established connection to a peer (a link), with its reader, writer and liveness checks.
 
     outbox    ─┐                    ┌─▶ LinkProbe: send LinkAck · Bye: close
     LinkProbe, ├─▶ stream ──────────┤
     LinkAck   ─┘                    └─▶ every other frame ─▶ `frame`
 
-A node may have two connections to the same peer. `peer.py` decides which one is the link and
-drains the outbox.
+A node may have two connections to the same peer. `peer.py` decides which one is the active link,
+and only that connection drains the outbox.
 
-Silence alone never closes a link, because a process that is holding the GIL or has been suspended
-is silent too, and in-flight calls must survive that. After an unacknowledged probe, the link is
-reset only if
+A link is never closed just because the peer is unresponsive: the peer may be suspended or holding
+the GIL, and in-flight calls must survive that. After an unacknowledged probe, the link is reset
+only if
 
 - the peer's host no longer acknowledges TCP data, which means that it is down or unreachable; or
 - the peer has completed handshakes on new connections during two probes, which means that it is
@@ -45,29 +45,31 @@ IDLE_BEFORE_PROBE = 10.0
 """Seconds without incoming data after which a link is probed."""
 
 PROBE_WAIT = 5.0
-"""Seconds to wait for any data after a probe. A vanished host is thus detected within 15 s."""
+"""Seconds to wait for any data after a probe. An unreachable host is detected within 15 s."""
 
 SUSPECT_PROBE_WAIT = 1.0
-"""The shorter wait that applies to a link that is suspected of being broken."""
+"""Seconds to wait for any data after probing a link that is already suspected to be broken."""
 
 HANDSHAKES_MAX = 2
-"""A silent link counts as broken once its peer has completed this many handshakes on other
-connections. One isn't enough, because the peer may have become busy right after it.
+"""Number of successful handshakes with the same peer after which an unresponsive link is reset.
+
+One handshake isn't enough evidence, because the peer may have become busy right after it.
 """
 
 LATE_TIMER = 1.0
-"""A timer that fires this many seconds late means that our own process was paused, so the peer's
-data may still be unread.
+"""Timer delay, in seconds, above which we assume that our own process was paused.
+
+In that case, the peer's response may still be waiting unread in the socket.
 """
 
 LINGER = 2.0
-"""Seconds for which a replaced link is still read."""
+"""Seconds to keep reading from a link after it has been replaced."""
 
 WRITE_MAX = 256 * limits.KIB
 """Frames are coalesced into writes of up to this many bytes. A larger frame is written alone."""
 
 CONTROL_FRAMES_MAX = 16
-"""Maximum probes and acks queued per link, which bounds memory if a peer probes but never reads."""
+"""Maximum probes and acks queued per link. Bounds memory use if a peer probes but never reads."""
 
 
 class PeerLink:
@@ -77,8 +79,8 @@ class PeerLink:
         hello: The peer's `Hello`.
         inbound: Whether the peer opened the connection.
         our_boot: This process's boot ID.
-        on_silent: Called after each unacknowledged probe that leaves the link open. It should dial
-            the peer, and call `probe_now` if the handshake succeeds.
+        on_silent: Called when a probe times out but the link isn't reset. It should dial the peer,
+            and call `probe_now` if the handshake succeeds.
     """
 
     def __init__(
@@ -99,7 +101,7 @@ class PeerLink:
         self.inbound = inbound
         self.dialer = hello.boot if inbound else our_boot
         self.outbox: FrameQueue | None = None
-        """The peer's outbox, for as long as this connection is the active link."""
+        """The queue of frames for the peer, or None if this isn't the active link."""
         self.received_bye = False
         self.sent_bye = False
         self.ended = False
@@ -114,14 +116,14 @@ class PeerLink:
         self._unsent = b""
         """The part of an inline write that the socket didn't accept."""
         self._must_flush = False
-        """Whether the stream itself has buffered such a remainder, having already encrypted it."""
+        """Whether the TLS stream holds ciphertext from an inline write that must be flushed."""
         self._control: deque[bytes] = deque()
         self._bye_reason = ""
         self._discards_input = False
         self._aborted = False
         self._on_silent = on_silent
         self._handshakes = 0
-        """Handshakes that the peer has completed on other connections while this one is silent."""
+        """Number of handshakes with the peer since this link became unresponsive."""
         self._probes = 0
         self._probe_deadline: float | None = None
         self._cancel_timer: Callable[[], None] = do_nothing
@@ -143,7 +145,7 @@ class PeerLink:
 
         Args:
             frame: Called with each frame. Raising `RemoteProtocolError` closes the link.
-            calls: Called with each run of consecutive RPC frames, so that their responses can be
+            calls: Called with each batch of consecutive RPC frames, so that their responses can be
                 batched too.
             malformed: Called once if the peer violates the protocol, before `Bye` is queued.
 
@@ -188,7 +190,7 @@ class PeerLink:
     ) -> bool:
         """Deliver frames in order, and return whether `Bye` was among them."""
         bodies: list[bytes] = []
-        rpc = Channel.RPC  # The enum lookup would cost more than the rest of the loop.
+        rpc = Channel.RPC  # Hoisted, because the enum lookup would dominate the loop.
         for channel, body in frames:
             if channel is rpc:
                 bodies.append(body)
@@ -228,10 +230,10 @@ class PeerLink:
         return self.received_bye
 
     async def write(self) -> None:
-        """Write queued data until the link closes, leaving it to the reader to report why.
+        """Write queued data until the link closes. Connection errors are reported by the reader.
 
-        For speed, frames pass through neither a lock nor a channel. Whatever is queued during one
-        write is coalesced into the next, without any added delay.
+        For performance, frames are queued without a lock or a channel. Frames that are queued
+        during one write are coalesced into the next, without any added delay.
         """
         try:
             while not self.ended and not self.sent_bye:
@@ -317,7 +319,7 @@ class PeerLink:
         self._scope.cancel()
 
     def finish(self) -> None:
-        """Stop the timer and the writer once the reader has exited."""
+        """Stop the liveness timer and the writer task once the reader has exited."""
         self.ended = True
         self._cancel_timer()
         self._awake.set()
@@ -325,11 +327,11 @@ class PeerLink:
     # Liveness.
 
     def probe_now(self, *, has_spare: bool = False) -> None:
-        """Probe immediately with a short timeout, after a handshake on another connection.
+        """Probe this link with a short timeout, because the peer responded on another connection.
 
         Args:
-            has_spare: Whether the peer is using that other connection, which suggests that it has
-                lost this one.
+            has_spare: Whether the peer is using the other connection, which suggests that it
+                considers this link closed.
         """
         if (
             self._probe_deadline is None
@@ -341,7 +343,7 @@ class PeerLink:
             self._handshakes = HANDSHAKES_MAX
 
     def _check_silence(self) -> None:
-        """Timer callback: probe a silent link, or reset it if it is known to be broken."""
+        """Timer callback that probes an idle link, or resets it if it is known to be broken."""
         if self.ended:
             return
         now = self._clock.now()

@@ -4,16 +4,16 @@
               │ bounded; urgent frames first
               └ dials if there is no link; drops while the outbox is full or the dial backs off
 
-There is one link per pair of processes, identified by node ID and boot ID. `handshake.py`
-establishes it, `peer.py` picks it when there are two connections, and `link.py` reads and writes
-it.
+There is one link per pair of processes, which are identified by node ID and boot ID. `handshake.py`
+establishes connections, `peer.py` chooses between duplicate connections, and `link.py` performs the
+I/O.
 
 Invalid input, whether from a browser, a port scanner, another cluster or a peer with corrupted
-memory, is counted and closes its connection without reaching any other component. With a
-`tls_factory`, every connection uses TLS except the CLI's Unix socket.
+memory, never reaches other components: it is counted and the connection is closed. If a
+`tls_factory` is given, every connection uses TLS except the CLI's Unix socket.
 
-The number of concurrent inbound handshakes is limited. At the limit, the source with the most of
-them loses its oldest, so a connection flood can't lock out other sources.
+The number of concurrent inbound handshakes is limited. At the limit, the oldest handshake from the
+busiest source address is dropped, so a connection flood can't lock out other hosts.
 """
 
 from __future__ import annotations
@@ -66,31 +66,33 @@ DIAL_TIMEOUT = 1.0
 """Timeout in seconds for a dial triggered by `send`."""
 
 MUTUAL_REJECTIONS = ("self", "other_cluster")
-"""Rejection reasons that the dialer also detects from the acceptor's `Hello`. We send ours anyway,
-so that both nodes can report the problem.
+"""Rejection reasons for which the acceptor still responds with its own `Hello`.
+
+The dialer detects the same problem from that `Hello`, so both nodes can report it.
 """
 
 CLOSE_WAIT = 1.0
-"""Seconds to wait for the peer to close a connection that didn't become a link."""
+"""Seconds to wait for the peer to close a connection that was rejected or isn't needed."""
 
 HTTP_TIMEOUT = 0.1
-"""The shorter wait for an HTTP client, which expects us to close first."""
+"""Seconds to wait before closing on an HTTP client, which expects the server to close first."""
 
 ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
 
 FOREIGN_INTERVAL = 60.0
-"""Minimum seconds between reports of foreign traffic from one source. All of it is counted."""
+"""Minimum seconds between reports of foreign traffic from one host. Counters aren't affected."""
 
 SOURCES_MAX = 16
-"""Maximum number of sources reported per interval. Datagram source addresses can be spoofed, so
-without this limit a flood could fill the log.
+"""Maximum number of source hosts reported per `FOREIGN_INTERVAL`.
+
+UDP source addresses can be spoofed, so without this limit an attacker could flood the logs.
 """
 
 
 @dataclass(eq=False, repr=False)
 class LinkManager:
-    """Owns all of a node's links.
+    """Manages all of a node's connections to its peers.
 
     Args:
         me: Returns this node's current `Hello`, whose node ID and boot ID never change.
@@ -98,16 +100,17 @@ class LinkManager:
         address_of: Returns a node's address, or None if it is unknown.
         on_frame: Called synchronously with (channel, node_id, boot, body) for each frame, in order.
             Raising `RemoteProtocolError` closes the link.
-        on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a run of RPC frames.
+        on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a batch of
+            consecutive RPC frames.
         on_diagnostic: Called with each diagnostic event, after the change that it reports.
-        on_error: Called with ("links", exception) after an unexpected exception, which closes only
-            the affected connection.
-        on_control: Serves a CLI connection. If None, such connections are rejected.
-        admit: Called with a `Hello` and the public key in its sender's certificate. Returns "" to
-            accept it, or else a rejection reason made of lowercase letters and underscores.
-        on_admission: Returns the response to a machine that lacks the cluster's keys, or is None if
-            the cluster doesn't use join tokens.
-        tls_factory: Wraps every connection in TLS, or is None if the cluster has no secret.
+        on_error: Called with ("links", exception) after an unexpected exception. Only the affected
+            connection is closed.
+        on_control: Serves a CLI connection. If None, CLI connections are rejected.
+        admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
+            accept the peer, or a rejection reason consisting of lowercase letters and underscores.
+        on_admission: Handles an admission request from a node that doesn't have the cluster's keys
+            yet, and returns the response. None if the cluster doesn't use join tokens.
+        tls_factory: Creates the TLS session for each connection. None if the cluster has no secret.
     """
 
     me: Callable[[], Hello]
@@ -156,13 +159,13 @@ class LinkManager:
         """Queue a frame for a node without blocking, and dial the node if there is no link.
 
         Args:
-            body: At least 1 byte, and at most the channel's limit in `wire.BODY_MAX`.
+            body: The payload, from 1 byte up to the channel's limit in `wire.BODY_MAX`.
             urgent: Send the frame ahead of all non-urgent frames.
             bulk: Send the frame after all non-bulk frames.
 
         Returns:
-            False if the frame was dropped because the outbox is full, the address is unknown, or
-            dialing is backing off. True means only that delivery will be attempted.
+            False if the frame was dropped because the outbox is full, the node's address is
+            unknown, or a reconnect backoff is in effect. True doesn't guarantee delivery.
 
         Cost:
             One CRC and one copy of the body, plus a system call if the socket is idle.
@@ -179,7 +182,7 @@ class LinkManager:
         urgent: bool = False,
         bulk: bool = False,
     ) -> int:
-        """Queue frames for a node in order, and return the length of the accepted prefix.
+        """Queue frames for a node in order until one is dropped, and return the number queued.
 
         This is equivalent to calling `send` repeatedly, but looks up the node only once.
         """
@@ -194,7 +197,8 @@ class LinkManager:
                 if taken and peer.link is not None:
                     peer.link.wake()
         except Exception as error:
-            # Never propagate, because the caller may be the Raft driver or an application task.
+            # Never let the exception propagate, because the caller may be the Raft driver or an
+            # application task.
             self._report_error(error)
             if peer is not None and peer.link is not None:
                 peer.link.abort()
@@ -206,8 +210,8 @@ class LinkManager:
         """Return whether bulk frames are queued for a node.
 
         Args:
-            on_drained: If there are, this is called once they have been written. It replaces any
-                earlier callback, and isn't called if the link is lost.
+            on_drained: If bulk frames are queued, this callback is invoked once they have been
+                written. It replaces any earlier callback, and isn't invoked if the link is lost.
         """
         peer = self._peers.get(node_id)
         if peer is None or not peer.outbox.bulk_bytes:
@@ -216,16 +220,16 @@ class LinkManager:
         return True
 
     async def dial(self, address: Address, node_id: NodeId | None, timeout: float) -> DialResult:
-        """Open a new connection to find out which node, if any, is at an address.
+        """Open a new connection to find out which node, if any, is listening at an address.
 
-        The connection becomes the link unless there already is one to that process, in which case
-        the existing link is kept and probed immediately. `run` must be running.
+        The new connection becomes the link to that process. If a link already exists, it is kept
+        and probed immediately instead. This method works only while `run` is running.
 
         Args:
             address: A numeric address.
-            node_id: The expected node, or None to accept any. A different node results in
-                `rejected:other`.
-            timeout: Seconds allowed for the whole operation.
+            node_id: The expected node, or None to accept any node. If a different node responds,
+                the outcome is `rejected:other`.
+            timeout: Timeout for the whole operation, in seconds.
         """
         result = DialResult("timeout")
         if self._nursery is None or self._leaving or self._is_full():
@@ -243,7 +247,7 @@ class LinkManager:
         """Close the link to a node with `Bye(reason)`, and drop its queued frames.
 
         Args:
-            reason: A short identifier made of lowercase letters and underscores.
+            reason: A short identifier consisting of lowercase letters and underscores.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.link is None:
@@ -254,7 +258,7 @@ class LinkManager:
         self.on_diagnostic(LinkLost(node_id, boot, clean=True))
 
     def reset_backoff(self, node_id: NodeId) -> None:
-        """Reset the dial backoff for a node that gossip has found to be alive."""
+        """Reset the reconnect backoff for a node that gossip reports as alive."""
         peer = self._peers.get(node_id)
         if peer is not None:
             peer.reset_backoff()
@@ -262,7 +266,7 @@ class LinkManager:
     async def bye(self, timeout: float) -> None:
         """Flush all links, send `Bye(leave)`, and wait for the peers to close them.
 
-        Nothing is sent, dialed or accepted afterward.
+        After this call, no frames are sent and no connections are opened or accepted.
 
         Args:
             timeout: Seconds after which any links that are still open are reset.
@@ -283,7 +287,7 @@ class LinkManager:
         return peer is not None and peer.link is not None
 
     def outboxes(self) -> dict[NodeId, FrameQueue]:
-        """Return the outbox of every linked node, keyed by node ID."""
+        """Return the outbox of every connected peer, keyed by node ID."""
         peers = sorted(self._peers.items())
         return {node_id: peer.outbox for node_id, peer in peers if peer.link is not None}
 
@@ -338,18 +342,18 @@ class LinkManager:
             nursery.start_soon(self._handle_accepted, connection)
 
     def _drop_handshake(self) -> None:
-        """Drop the oldest handshake from the source that has the most."""
+        """Drop the oldest handshake from the host that has the most handshakes in progress."""
         sources = Counter(connection.stream.peer.host for connection in self._handshakes)
         [(busiest, _)] = sources.most_common(1)
         self.counters["links.crowded"] += 1
         self._drop(next(c for c in self._handshakes if c.stream.peer.host == busiest))
 
     async def _handle_accepted(self, connection: HandshakeConnection) -> None:
-        """Serve an inbound connection, containing any exception to that connection."""
+        """Serve an inbound connection, isolating its errors from all other connections."""
         try:
             await self._serve_accepted(connection)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The peer closed it during the handshake.
+            pass  # The peer disconnected during the handshake.
         except Exception as error:
             self._report_error(error)
         finally:
@@ -413,7 +417,8 @@ class LinkManager:
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
         if is_control and self.on_admission is not None:
-            # Any member can mint a CLI certificate, and could then act as this node.
+            # Any member can issue itself a CLI certificate, so accepting commands over TCP would
+            # let it act as this node.
             raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
     async def _respond_to_hello(
@@ -422,7 +427,8 @@ class LinkManager:
         """Respond to a dialer's `Hello`.
 
         Returns:
-            (link, b"") if the connection becomes a link, or else (None, final data to send).
+            (link, b"") if the connection becomes a link. Otherwise, (None, data), where `data`
+            should be sent before closing the connection.
         """
         preface = wire.pack_preface(self.label)
         hello = await connection.message()
@@ -475,7 +481,7 @@ class LinkManager:
             self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
 
     async def _connect(self, address: Address, node_id: NodeId | None) -> DialResult:
-        """Dial and perform the handshake. The connection becomes the link if there is none."""
+        """Connect and perform the handshake, keeping the connection as the link if needed."""
         try:
             connection = HandshakeConnection(await self.network.dial(address))
         except ConnectionRefusedError:
@@ -490,8 +496,8 @@ class LinkManager:
             if self.tls_factory is not None:
                 await connection.start_tls(self.tls_factory.dial(), self.clock)
             response = await exchange_hellos(connection, self.label, self.me())
-            # There must be no checkpoint from here on, or another task could add a link between our
-            # decision and `_link`.
+            # There must be no checkpoint after this point. Otherwise, another task could add a link
+            # after we have checked for one but before we call `_link`.
             if isinstance(response, Bye):
                 return DialResult(f"rejected:{response.reason}")
             is_kept = self._nursery is not None
@@ -573,7 +579,8 @@ class LinkManager:
         elif hello.node_id == me.node_id:
             rejection = "self"
             if hello.boot != me.boot:
-                # The peer measured its age first, so at most one of us sees the other as older.
+                # The peer measured its uptime before we measure ours, so at most one of the two
+                # processes considers the other to be older.
                 self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
         elif not is_valid_address(hello.address):
             rejection = "address"
@@ -586,7 +593,7 @@ class LinkManager:
     async def _send_and_close(
         self, connection: HandshakeConnection, reply: bytes, wait: float
     ) -> None:
-        """Send final data on a connection that isn't a link, and close it."""
+        """Send a final reply on a connection that won't become a link, and close it."""
         with self.clock.timeout_at(self.clock.now() + wait):
             await connection.send_and_close(reply)
         await connection.stream.aclose()
@@ -616,7 +623,7 @@ class LinkManager:
         return link
 
     def _cross_check(self, link: PeerLink) -> None:
-        """Dial the peer of a silent link, to tell a broken connection from a busy process."""
+        """Redial an unresponsive peer to distinguish a broken connection from a busy process."""
         if self._nursery is not None:
             address = self.address_of(link.node_id) or link.address
             self._nursery.start_soon(self.dial, address, link.node_id, DIAL_TIMEOUT)
@@ -651,7 +658,7 @@ class LinkManager:
             await link.write()
         except Exception as error:
             self._report_error(error)
-            link.abort()  # Otherwise the reader would keep a write-dead link alive.
+            link.abort()  # Otherwise, the reader would keep the unwritable link open.
 
     def _frame(self, link: PeerLink, channel: Channel, body: bytes) -> None:
         """Deliver one frame.
@@ -667,7 +674,7 @@ class LinkManager:
         self.on_frame(channel, link.node_id, link.boot, body)
 
     def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
-        """Deliver a run of RPC frames.
+        """Deliver a batch of consecutive RPC frames.
 
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
@@ -687,7 +694,8 @@ class LinkManager:
         if peer is None or not peer.remove_link(link):
             return
         if link.frames_in == 0 and not link.inbound:
-            # The peer accepted and then hung up, so back off as if it had refused.
+            # The peer closed the connection without sending any frames, so back off as if it had
+            # refused the connection.
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
@@ -706,7 +714,7 @@ class LinkManager:
         return peer
 
     def _drop_outbox(self, peer: Peer) -> None:
-        """Drop the frames queued for an unlinked peer, and forget it unless it is backing off."""
+        """Drop a disconnected peer's queued frames, and remove the peer unless it's in backoff."""
         if peer.is_dialing:
             return
         self.counters["links.drops"] += len(peer.outbox)
@@ -715,7 +723,7 @@ class LinkManager:
             self._peers.pop(peer.node_id, None)
 
     def _drop(self, connection: HandshakeConnection) -> None:
-        """Forget a connection, resetting it if it is still open. Idempotent."""
+        """Stop tracking a connection, and reset it if it is still open. Idempotent."""
         self._open.pop(connection, None)
         self._handshakes.pop(connection, None)
         connection.stream.abort()
@@ -731,7 +739,7 @@ class LinkManager:
         self.report_foreign(source, what)
 
     def report_foreign(self, source: Address, what: str) -> None:
-        """Report foreign traffic, including datagrams, subject to the rate and source limits."""
+        """Emit a rate-limited `ForeignTraffic` event for a connection or datagram."""
         now = self.clock.now()
         self._sources = {host: end for host, end in self._sources.items() if now < end}
         if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
@@ -740,7 +748,7 @@ class LinkManager:
         self.on_diagnostic(ForeignTraffic(source, what))
 
     def _report_exhausted(self) -> None:
-        """Count and occasionally report a connection rejected to save file descriptors."""
+        """Count a connection rejected for lack of file descriptors; reports are rate-limited."""
         self.counters["links.refused"] += 1
         now = self.clock.now()
         if now >= self._exhausted_until:

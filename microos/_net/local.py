@@ -1,4 +1,4 @@
-"""The Unix socket on which a node accepts commands from its own user.
+"""The Unix socket on which a node accepts admin commands from the user it runs as.
 
     DATA_DIR/control.sock                        for a node with a data directory
     $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     for other nodes, or a symlink to the above
@@ -39,7 +39,7 @@ class LocalSocket:
         entry = _entry(cluster, address)
         if data_dir is not None:
             path = Path(data_dir).absolute() / NAME
-            # The path may be too long, or its file system may lack sockets.
+            # Binding fails if the path is too long or the file system doesn't support sockets.
             with suppress(OSError):
                 self.socket = self._bind(path)
                 self._link(entry, path)
@@ -62,7 +62,7 @@ class LocalSocket:
         return bound
 
     def _link(self, entry: str, path: Path) -> None:
-        """Add a symlink for the CLI to discover. Without it, `--node` must give the path."""
+        """Add a symlink so that the CLI can find the socket without an explicit `--node` path."""
         with suppress(OSError):
             link = private_directory() / entry
             link.unlink(missing_ok=True)
@@ -70,19 +70,19 @@ class LocalSocket:
             self._files.append(link)
 
     def close(self) -> None:
-        """Remove the files. The socket itself is closed by the listener."""
+        """Remove the socket file and its symlink. The listener closes the socket itself."""
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
 
 
 def sockets(cluster: str, address: str = "") -> list[Path]:
-    """Return the sockets of this user's nodes, which may include stale ones.
+    """Return the socket paths of the current user's nodes. Some of them may be stale.
 
     Args:
         address: The address of one node, as shown by `microos members`. By default, all nodes are
-            listed: first the one on the default port, then those whose data directory is below the
-            working directory.
+            listed, starting with the node on the default port and then any nodes whose data
+            directory is inside the working directory.
     """
     if address:
         return [
@@ -100,10 +100,10 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 
 
 def _depth(path: Path) -> float:
-    """Return the depth of a node's data directory below the working directory, or infinity.
+    """Return how deeply a node's data directory is nested in the working directory.
 
-    Embedded nodes listen on random ports, so this is the only way to tell one project's node from
-    another's.
+    The result is infinity if it is outside the working directory. Embedded nodes listen on random
+    ports, so this is the only way to tell which node belongs to the current project.
     """
     with suppress(OSError, ValueError):
         return len(path.readlink().resolve().relative_to(Path.cwd()).parts)
@@ -115,7 +115,7 @@ def _entry(cluster: str, address: str) -> str:
 
 
 def private_directory() -> Path:
-    """Return the preferred directory that is private to this user, creating it if necessary."""
+    """Return the current user's private runtime directory, creating it if necessary."""
     for directory in _candidates():
         with suppress(OSError):
             directory.mkdir(mode=0o700, exist_ok=True)

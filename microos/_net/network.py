@@ -50,8 +50,10 @@ class ByteStream(Protocol):
         """
 
     can_send_nowait: bool
-    """Whether `send_nowait` is usable. If it is False after a call to `send_nowait`, the caller
-    must flush with `send_all`, even if it has no more data.
+    """Whether `send_nowait` may be called.
+
+    If this is False after a call to `send_nowait`, the caller must flush the stream with
+    `send_all`, even if there is no more data to send.
     """
 
     def send_nowait(self, data: bytes) -> int:
@@ -72,11 +74,12 @@ class ByteStream(Protocol):
     def is_stalled(self) -> bool:
         """Return whether the peer's host has stopped acknowledging our TCP segments.
 
-        The kernel keeps acknowledging for a busy or suspended process, even with full buffers.
+        A busy or suspended peer doesn't count as stalled, because its kernel continues to send ACKs
+        even when its buffers are full.
         """
 
     async def aclose(self) -> None:
-        """Close the connection, so that the peer reads all sent data and then EOF. Idempotent."""
+        """Close the connection gracefully, so that all sent data is delivered. Idempotent."""
 
     def abort(self) -> None:
         """Reset the connection, discarding unsent data. This is idempotent and never blocks."""

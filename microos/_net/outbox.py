@@ -2,12 +2,13 @@
 
     urgent (Raft)  ▶  normal  ▶  bulk (RPC)
 
-The queue is limited in both frames and bytes, with a separate limit for bulk frames. When it is
-full, the newest frame is dropped, because its sender can react: Raft marks the peer as unreachable,
-and gossip repairs the gap by anti-entropy. Dropping the oldest would silently break the ordering.
+The queue is limited in both frame count and total size, with a separate limit for bulk frames. When
+it is full, the newest frame is dropped, because its sender can still react: Raft marks the peer as
+unreachable, and gossip recovers through anti-entropy. Dropping the oldest frame would silently
+break ordered delivery.
 
-RPC can't recover from a lost frame, so it applies backpressure instead of filling its share: the
-sender queues one window and then waits for `on_drained`.
+RPC can't recover from a lost frame, so it applies backpressure before it reaches the limit: the
+sender queues one window of frames and then waits for `on_drained`.
 """
 
 from __future__ import annotations
@@ -64,10 +65,11 @@ class FrameQueue:
         return taken
 
     def take(self, size_max: int) -> list[bytes]:
-        """Remove and return the frames for the next write, at least one if there are any.
+        """Remove and return the frames for the next write, in priority order.
 
         Args:
-            size_max: Limit on the total size in bytes. An oversized first frame is returned alone.
+            size_max: Maximum total size in bytes. If the first frame alone exceeds this limit, it
+                is returned by itself.
         """
         taken: list[bytes] = []
         size = 0

@@ -2,16 +2,17 @@
 
 Two processes can end up with two connections to each other, because both dialed simultaneously or
 because one side lost the first connection before the other noticed. Both sides must pick the same
-connection as the link, without ever being left with none:
+connection as the link, without ever closing both:
 
 | second connection | result |
 |---|---|
 | dialed by the same side | It replaces the first, which the dialer must have lost. |
 | dialed by the lower boot ID | It replaces the first, whose dialer sends `Bye(duplicate)`. |
-| dialed by the higher boot ID | It becomes the spare, and the first is probed for breakage. |
+| dialed by the higher boot ID | It becomes the spare, and the first is probed for liveness. |
 
-The process with the higher boot ID closes its own connection when it sees the other one, and both
-work until then. A connection from a new boot ID replaces all others.
+The process with the higher boot ID closes the connection that it dialed as soon as it accepts the
+peer's. Until then, both connections remain usable. A connection from a restarted peer, which has a
+new boot ID, replaces all existing connections.
 """
 
 from __future__ import annotations
@@ -38,21 +39,21 @@ class Peer:
         self._retry_at = 0.0
 
     def is_obsolete(self, now: float) -> bool:
-        """Return whether the peer has no link and its backoff is no longer worth remembering."""
+        """Return whether the peer is disconnected and its backoff expired long ago."""
         return self.is_idle and now >= self._retry_at + DIAL_BACKOFF.maximum
 
     @property
     def is_idle(self) -> bool:
-        """Whether the peer has no state except a backoff."""
+        """Whether the peer is neither connected nor being dialed."""
         return self.link is None and not self.is_dialing
 
     # Choosing the link.
 
     def add_link(self, link: PeerLink) -> PeerLink | None:
-        """Add a new connection according to the table in the module docstring.
+        """Add a new connection, resolving duplicates as described in the module docstring.
 
         Returns:
-            The old link if it belonged to an earlier boot ID and has been reset, or else None.
+            The previous link if it was reset because the peer has restarted, and None otherwise.
         """
         old, spare = self.link, self.spare
         if old is None:
@@ -111,7 +112,7 @@ class Peer:
     # Backoff.
 
     def may_dial(self, address: Address, now: float) -> bool:
-        """Return whether the backoff has elapsed. It doesn't apply to a new address."""
+        """Return whether the peer may be dialed: its backoff expired or its address changed."""
         return address != self._failed_at or now >= self._retry_at
 
     def dial_failed(self, address: Address, now: float, random: RandomSource) -> None:
@@ -121,7 +122,7 @@ class Peer:
         self._failed_at = address
 
     def reset_backoff(self) -> None:
-        """Forget the failed dials, because the peer has shown signs of life."""
+        """Reset the reconnect backoff, because the peer is known to be alive."""
         self._failures = 0
         self._failed_at = None
 

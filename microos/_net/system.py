@@ -31,7 +31,7 @@ from microos._net.local import LocalSocket
 from microos._net.network import LOCAL
 
 DATAGRAMS_PER_WAKE = 64
-"""A larger batch would delay other tasks."""
+"""Maximum datagrams read per wake-up, so that a burst doesn't starve other tasks."""
 
 RECEIVE_BUFFER = 4 * limits.MIB
 """Size of the kernel's UDP receive buffer, which absorbs traffic while the event loop is busy."""
@@ -48,7 +48,7 @@ ROOT = 0
 """The user ID of root."""
 
 UNACKNOWLEDGED_MAX = 2
-"""Consecutive retransmissions or window probes after which a connection counts as stalled."""
+"""Consecutive TCP retransmissions or window probes after which a connection is stalled."""
 
 _TCP_INFO = struct.Struct("xxBB")
 """`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info`; see linux/tcp.h."""
@@ -72,8 +72,8 @@ class SystemUdp:
             try:
                 self._sock.sendto(data, (to.host, to.port))
             except OSError:
-                # A full buffer, no route or an oversized packet all count as loss, which gossip
-                # expects.
+                # Treat a full buffer, a missing route or an oversized packet as packet loss, which
+                # gossip tolerates.
                 pass
 
     async def receive(self) -> list[tuple[bytes, Address]]:
@@ -95,7 +95,7 @@ class SystemUdp:
             except BlockingIOError:
                 break
             except OSError:
-                continue  # An ICMP error for an earlier datagram, which reading has cleared.
+                continue  # An ICMP error for an earlier datagram; this read has cleared it.
             found.append((bytes(self._buffer[:size]), _address(source)))
         return found
 
@@ -117,7 +117,7 @@ class SystemStream:
         self.peer = peer
 
     async def send_all(self, data: bytes) -> None:
-        # Send before yielding, so that the peer gets the data one loop iteration sooner.
+        # Send before yielding, so that the data goes out one event loop iteration sooner.
         await trio.lowlevel.checkpoint_if_cancelled()
         waited = False
         with memoryview(data) as view:
@@ -154,8 +154,8 @@ class SystemStream:
                 raise trio.BrokenResourceError(f"receiving failed: {error}") from error
 
     def is_stalled(self) -> bool:
-        # TCP_USER_TIMEOUT is no substitute, because it also kills a connection whose peer is alive
-        # but not reading. Other platforms fall back on their own retransmission timeout.
+        # TCP_USER_TIMEOUT wouldn't work here, because it also aborts a connection whose peer is
+        # alive but not reading. On other platforms, we rely on TCP's retransmission timeout.
         if sys.platform != "linux":
             return False
         try:
@@ -179,7 +179,7 @@ class SystemStream:
 
 
 class SystemListener:
-    """A listening TCP socket, or a Unix socket that serves only root and its own user."""
+    """A listening TCP or Unix socket. A Unix socket accepts only root and the node's own user."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -219,7 +219,7 @@ class SystemListener:
             try:
                 return SystemStream(sock, _address(source))
             except OSError:
-                sock.close()  # The peer reset it before it was accepted.
+                sock.close()  # The peer reset the connection before it was accepted.
 
     def close(self) -> None:
         _close(self._sock)
@@ -329,7 +329,10 @@ def _is_usable(address: Address, family: int) -> bool:
 
 
 def _exceeds_descriptor_budget(descriptor: int) -> bool:
-    """Return whether descriptors are running out, given that the lowest free one is always used."""
+    """Return whether the process is close to its file descriptor limit.
+
+    The kernel always allocates the lowest free descriptor, so all lower numbers must be in use.
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_RESERVED
 
@@ -352,7 +355,7 @@ def _address(
 
 
 def _close(sock: socket.socket) -> None:
-    """Close the socket, waking its waiters with `ClosedResourceError`. Idempotent."""
+    """Close the socket, raising `ClosedResourceError` in any waiting tasks. Idempotent."""
     if sock.fileno() >= 0:
         trio.lowlevel.notify_closing(sock)
         sock.close()

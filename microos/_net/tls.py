@@ -9,7 +9,7 @@ disable verification. The peer must use TLS 1.3 with the ALPN protocol `microos/
 certificate must be signed by the CA for one of our keys and contain exactly one name from this
 cluster. `links.py` checks that this name matches the peer's `Hello`. Validity dates aren't checked.
 
-After a key rotation, the next handshake uses new contexts.
+After a key rotation, the next handshake uses new SSL contexts.
 
 This module is imported only if the cluster has a secret.
 """
@@ -53,14 +53,15 @@ class TlsContext:
 
     Args:
         label: The cluster label.
-        name: The process's first service, or the node's name if it has none.
+        name: The name of the node's first service, or the node's name if it has no services.
         node: The node ID, or `certificates.CONTROL` for the CLI.
-        entropy: Returns n random bytes, for keys and serial numbers.
-        private: The private key for all certificates. By default, each gets a new one.
+        entropy: Returns the requested number of random bytes, for keys and serial numbers.
+        private: The private key for all certificates. By default, a new key is generated for each
+            certificate.
 
     Cost:
-        3 ms to rebuild the contexts after a key rotation, and 3 ms per handshake for both ends
-        together.
+        3 ms to rebuild the SSL contexts after a key rotation, and 3 ms per handshake for both ends
+        combined.
     """
 
     def __init__(
@@ -124,7 +125,8 @@ def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
     context.load_verify_locations(cadata=trusted)
     context.load_cert_chain(chain)
     if server:
-        # A resumed session would remain valid after its key was removed.
+        # Disable session resumption, because a ticket would remain valid after its cluster key was
+        # removed.
         context.num_tickets = 0
     return context
 
@@ -148,9 +150,9 @@ def _pem_file(data: bytes) -> Iterator[str]:
 
 
 class OpenSslSession:
-    """One side of a TLS connection, from the handshake through the exchange of data.
+    """One side of a TLS connection, covering both the handshake and application data.
 
-    No input from the peer can cause anything other than the documented exceptions.
+    Whatever the peer sends, the methods raise only their documented exceptions.
     """
 
     def __init__(
@@ -164,7 +166,7 @@ class OpenSslSession:
         self.peer = ""
         """The peer's verified node ID (`CONTROL` for the CLI), set once the handshake completes."""
         self.service = ""
-        """The service in the peer's certificate."""
+        """The service name in the peer's certificate."""
         self.key = b""
         """The public key in the peer's certificate."""
 
@@ -207,7 +209,7 @@ class OpenSslSession:
             raise RemoteProtocolError(f"TLS read failed: {error}") from error
         if len(data) < RECORD_SIZE:
             return data
-        # OpenSSL returns one record at a time, and a full one is usually followed by more.
+        # OpenSSL returns one record at a time, and a full-size record is usually followed by more.
         parts, size = [data], len(data)
         while len(data) == RECORD_SIZE and size + RECORD_SIZE <= size_max:
             try:

@@ -2,9 +2,9 @@
 
     start_tls(stream, session) ─▶ handshake ─▶ TlsStream
 
-A `TlsSession` (`tls.py`) does the cryptography without I/O, and this module moves its bytes. As
-with every `ByteStream`, one task may read while another writes, which is safe because a TLS 1.3
-read never requires a write. Like any other stream, it is unusable after a cancelled `send_all`.
+A `TlsSession` (`tls.py`) implements the protocol without I/O, and this module connects it to the
+underlying stream. As with every `ByteStream`, one task may read while another writes, which is safe
+because a TLS 1.3 read never requires a write. The stream is unusable after a cancelled `send_all`.
 """
 
 from __future__ import annotations
@@ -55,14 +55,16 @@ class TlsSessionFactory(Protocol):
 async def start_tls(
     stream: ByteStream, session: TlsSession, clock: Clock, received: bytes = b""
 ) -> TlsStream:
-    """Perform the TLS handshake and return the encrypted stream. The caller sets the timeout.
+    """Perform the TLS handshake and return the encrypted stream.
+
+    The caller is responsible for applying a timeout.
 
     Args:
         received: Bytes that have already been read from the stream.
 
     Raises:
-        DecryptionError: If the peer doesn't speak TLS or isn't in this cluster. It is sent an alert
-            first.
+        DecryptionError: If the peer doesn't speak TLS or isn't in this cluster. A TLS alert is sent
+            to the peer first.
         trio.BrokenResourceError, trio.ClosedResourceError: If the underlying stream raises them.
     """
     session.feed(received)
@@ -98,7 +100,7 @@ class TlsStream:
         self.node_id = session.peer
         """The node ID in the peer's certificate, or "" for the CLI."""
         self.service = session.service
-        """The service in the peer's certificate."""
+        """The service name in the peer's certificate."""
         self.key = session.key
         """The public key in the peer's certificate."""
         self._stream = stream
@@ -127,7 +129,7 @@ class TlsStream:
         self._sending = False
 
     async def _send_rest(self) -> None:
-        """Flush the ciphertext that `send_nowait` left over."""
+        """Flush any ciphertext that `send_nowait` was unable to send."""
         if self._unsent:
             await self._stream.send_all(self._unsent)
         self._unsent, self.can_send_nowait = b"", True

@@ -78,7 +78,7 @@ HTTP_RESPONSE = (
 
 
 class Channel(IntEnum):
-    """The component that receives a frame."""
+    """Identifies the component that a frame is addressed to."""
 
     LINK = 0
     GOSSIP = 1
@@ -113,13 +113,13 @@ class WrongClusterError(RemoteProtocolError):
 
 
 class Datagram(msgspec.Struct, frozen=True, gc=False):
-    """One decoded packet."""
+    """A decoded UDP packet."""
 
     sender: BootId
     counter: int
     payload: bytes
     is_contact: bool = False
-    """Part of the replay guard's challenge and response rather than gossip. Always encrypted."""
+    """Whether this is a replay guard challenge or response. Such packets are always encrypted."""
 
 
 def pack_datagram(
@@ -141,7 +141,7 @@ def pack_datagram(
 
 
 def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> Datagram:
-    """Decode a packet. With a keyring, only packets encrypted with one of its keys are accepted.
+    """Decode a packet. If a keyring is given, the packet must be encrypted with one of its keys.
 
     Raises:
         WrongClusterError: If the packet comes from a cluster with a different label.
@@ -150,7 +150,9 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         RemoteProtocolError: If the data isn't a microos packet or is corrupt.
     """
     if len(data) < limits.DATAGRAM_HEADER + limits.DATAGRAM_TRAILER or data[:2] != MAGIC:
-        raise RemoteProtocolError(f"expected a microos datagram, got {len(data)} foreign bytes")
+        raise RemoteProtocolError(
+            f"expected a microos datagram, got {len(data)} bytes of unrecognized data"
+        )
     _, version, flags, found, key, sender, counter = _HEAD.unpack_from(data)
     if version != VERSION:
         raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
@@ -175,7 +177,7 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
 
 
 def pack_preface(label: int, flags: int = 0) -> bytes:
-    """Return the first 8 bytes of a stream."""
+    """Return the 8-byte preface that starts a stream."""
     return _PREFACE.pack(MAGIC, VERSION, flags, label)
 
 
@@ -223,7 +225,7 @@ class FrameReader:
         """The number of bytes that must be buffered before parsing can make progress."""
 
     def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
-        """Add data, and return the frames that it completes.
+        """Feed received data to the parser, and return any complete frames.
 
         Raises:
             RemoteProtocolError: If the stream is malformed and must be closed.
@@ -260,10 +262,10 @@ class FrameReader:
 
 
 def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
-    """Return the size limit for a frame on a channel that this version doesn't know.
+    """Return the size limit for a frame on an unknown channel.
 
     Raises:
-        RemoteProtocolError: If the frame isn't skippable.
+        RemoteProtocolError: If the frame isn't marked as skippable.
     """
     if not flags & FLAG_SKIPPABLE:
         raise RemoteProtocolError(f"expected a known channel, got {number}")

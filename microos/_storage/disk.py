@@ -49,11 +49,13 @@ class DiskFile(Protocol):
 
 
 class Disk(Protocol):
-    """A flat directory, in which names never contain a path separator."""
+    """A directory of files, with no subdirectories."""
 
     predecessor_ended: bool
-    """Whether the last process to use the directory is known to have exited. After a reboot this is
-    False, because that process could be running on another machine with a copy of the directory.
+    """Whether the previous process that used this directory is known to have exited.
+
+    This is False after a reboot, because the directory could be a copy whose original is still in
+    use on another machine.
     """
 
     async def open(self, name: str, *, create: bool = False) -> DiskFile:
@@ -70,7 +72,7 @@ class Disk(Protocol):
         """Return the file names in the directory, sorted."""
 
     async def sync(self) -> None:
-        """Make all creations, renames and removals so far durable."""
+        """Make all preceding file creations, renames and removals durable."""
 
     async def space(self) -> tuple[float, float]:
         """Return the disk's free space and total size, in bytes."""

@@ -10,7 +10,7 @@ a crash leaves either the old file or the new one. The format is little-endian:
 | 12 | 4 | CRC-32 of bytes 0–11 and the content |
 | 16 | … | content |
 
-**Quarantine.** A corrupt log is never truncated. Instead, its files are renamed and the node
+**Quarantine.** A corrupt Raft log is never truncated. Instead, its files are renamed and the node
 restarts with a new node ID. A crash between those steps must not leave a voter without its log, so
 a marker file stays in the directory until the new identity has been saved:
 
@@ -50,7 +50,7 @@ HEAD_SIZE = _HEAD.size + _CRC.size
 
 
 class CorruptionError(StorageError):
-    """Data on disk differs from what was written. Nothing has been truncated or repaired."""
+    """Data on disk is corrupt. The affected files have been left unmodified."""
 
     reason = "damaged"
 
@@ -100,7 +100,7 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
 
 
 async def save_identity(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Save the identity, which also completes a quarantine.
+    """Save the node's identity, completing any quarantine that is in progress.
 
     Raises:
         StorageError: With reason `full` or `failed`.
@@ -213,10 +213,11 @@ async def write_temporary(
 
 
 async def quarantine(disk: Disk) -> int:
-    """Rename all logs and snapshots to `quarantine-<n>-…`, and return n, which starts at 1.
+    """Rename all WAL and snapshot files to `quarantine-<n>-…`, and return n, which starts at 1.
 
-    The caller must then save a new identity, because a node ID that has lost its log must never
-    vote again. If this is interrupted, the next call resumes with the same n.
+    The caller must then save a new identity, because a node that has lost its Raft log must never
+    vote again under the same ID. If the operation is interrupted, the next call resumes it with the
+    same n.
 
     Raises:
         StorageError: With reason `full` or `failed`.
@@ -258,7 +259,7 @@ def wrap_os_errors(what: str) -> Iterator[None]:
 
 
 def storage_error(error: OSError, what: str) -> StorageError:
-    """Translate an operating system error that occurred while accessing `what`."""
+    """Convert an `OSError` that occurred while accessing `what` to a `StorageError`."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
         # As with a full disk, nothing was written and a retry may succeed.
         return StorageError(

@@ -1,7 +1,7 @@
 """An in-memory disk that distinguishes durable data from data that is merely visible.
 
 Nodes without a data directory keep their files here, and the simulator uses it to inject disk
-faults. `MemoryDisk` is the disk itself and outlives processes, each of which gets a handle from
+faults. `MemoryDisk` is the disk itself and outlives processes, each of which obtains a handle from
 `attach()`. Unsynced changes are recorded in order:
 
     write ──▶ visible ──(sync)──▶ durable       file contents
@@ -65,15 +65,15 @@ class MemoryDisk:
 
     def __init__(self) -> None:
         self.before: Callable[[str, str], Awaitable[None]] | None = None
-        """A hook that is awaited with (operation, name) before each operation, and may raise
-        `OSError` to fail it.
+        """A fault injection hook, which is awaited with (operation, name) before each operation.
 
-        The file operations are `open`, `read`, `write`, `sync`, `resize` and `close`. The directory
-        operations are `rename`, `remove`, `names` and `syncdir`, of which the last two have an
-        empty name. A write with `sync=True` counts as a `write` followed by a `sync`.
+        The hook can raise `OSError` to make the operation fail. The file operations are `open`,
+        `read`, `write`, `sync`, `resize` and `close`. The directory operations are `rename`,
+        `remove`, `names` and `syncdir`; for the last two, the name is empty. A write with
+        `sync=True` counts as a `write` followed by a `sync`.
         """
         self.full = False
-        """Whether to fail every operation that needs more space with ENOSPC."""
+        """If true, every operation that needs more space fails with ENOSPC."""
         self.capacity = inf
         """Limit on the total size of all files, in bytes."""
         self._names: dict[str, _Inode] = {}
@@ -81,7 +81,7 @@ class MemoryDisk:
         self._unsynced: list[_CreateOp | _RenameOp | _RemoveOp] = []
         self._owner: MemoryHandle | None = None
         self._was_killed = False
-        """Whether the last process exited while the machine kept running."""
+        """Whether the previous process exited without a simulated power loss."""
 
     def attach(self) -> MemoryHandle:
         """Return a handle for a new process.
@@ -97,7 +97,7 @@ class MemoryDisk:
         return self._owner
 
     def kill(self) -> None:
-        """Simulate killing the process, which invalidates its handle but keeps its writes."""
+        """Simulate killing the process. Its handle becomes invalid, but its writes survive."""
         self._owner = None
         self._was_killed = True
 
@@ -119,7 +119,7 @@ class MemoryDisk:
         return sum(len(inode.seen) for inode in self._names.values())
 
     def durable(self) -> dict[str, bytes]:
-        """Return the contents of each file as they would be after the worst possible crash."""
+        """Return the contents of each file as they would be if all unsynced changes were lost."""
         return {name: bytes(inode.durable) for name, inode in sorted(self._durable.items())}
 
     def seen(self) -> dict[str, bytes]:
@@ -135,7 +135,7 @@ class MemoryDisk:
         self._names = dict(self._durable)
 
     def check(self) -> None:
-        """Assert the invariants: without unsynced changes, visible and durable data are equal."""
+        """Assert that visible and durable data are equal wherever no changes are unsynced."""
         if not self._unsynced:
             assert self._names.keys() == self._durable.keys()
         for inode in self._names.values():
@@ -144,7 +144,7 @@ class MemoryDisk:
 
 
 class MemoryHandle:
-    """One process's `Disk`. Every operation fails after `crash`, `kill` or `close`."""
+    """A process's handle to a `MemoryDisk`. It is invalidated by `crash`, `kill` or `close`."""
 
     def __init__(self, memory_disk: MemoryDisk, *, predecessor_ended: bool) -> None:
         self._memory_disk = memory_disk
@@ -207,7 +207,7 @@ class MemoryHandle:
             raise OSError(errno.EBADF, "the disk was closed, or its process has ended")
 
     def _require_space(self, name: str, more: int = 0) -> None:
-        """Raise ENOSPC if there is no space for `more` bytes."""
+        """Raise ENOSPC unless the disk has space for `more` additional bytes."""
         if self._memory_disk.full or self._memory_disk.used + more > self._memory_disk.capacity:
             raise OSError(errno.ENOSPC, "no space left on the in-memory disk", name)
 
@@ -264,7 +264,7 @@ class MemoryFile:
 
 
 class _SparseBytes:
-    """File contents whose trailing zeros take no memory."""
+    """File contents, stored without allocating memory for trailing zeros."""
 
     __slots__ = ("_data", "_size")
 
@@ -303,7 +303,7 @@ class _SparseBytes:
 
 
 class _Inode:
-    """A file, independent of its name."""
+    """The contents and sync state of a file, independent of its name."""
 
     __slots__ = ("durable", "seen", "sync_failed", "unsynced")
 
@@ -368,7 +368,7 @@ def _after_power_loss(
                 return [_WriteOp(offset, data[: random.randrange(len(data) + 1)])]
             sectors = _sectors(offset, data)
             kept: list[_WriteOp | _ResizeOp] = [s for s in sectors if random.random() < 0.5]
-            # The file may have grown although the data was lost.
+            # The new file size may have been persisted even though the data was lost.
             return [_WriteOp(offset + len(data), b""), *kept] if outcome == 4 else kept
 
 

@@ -34,8 +34,9 @@ batch n has returned, so power loss can affect only the last batch. The missing 
 zeros, either from some byte to the end or in whole sectors. Such a batch is a *torn write*, and was
 never acknowledged. Any other invalid byte is *corruption*.
 
-The salt invalidates leftover records from other segments. The header CRC makes the length of an
-invalid record trustworthy, and the nonzero last byte shows whether its end was written.
+The salt invalidates leftover records from other segments. A separate header CRC lets recovery trust
+a record's length even if its payload is invalid, and the nonzero last byte shows whether the record
+was written to the end.
 
 If a whole sector of the last batch is zero, corruption is indistinguishable from a torn write.
 """
@@ -76,7 +77,7 @@ class RecordKind(IntEnum):
 
 
 class WalRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record, independent of its position in a segment."""
+    """A WAL record, without the framing that depends on its position in a segment."""
 
     kind: int
     payload: bytes
@@ -84,12 +85,12 @@ class WalRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class SegmentSeal(msgspec.Struct, frozen=True, array_like=True):
-    """The last record of a full segment. Its CRC in the next header chains the two together."""
+    """The last record of a full segment. The next segment's header links to it by its CRC."""
 
     sequence: int
     """Sequence number of the next segment."""
     last: int
-    """CRC of the preceding batch, which distinguishes copies of a segment that have diverged."""
+    """CRC of the preceding batch, used to detect copies of a segment that have diverged."""
 
 
 class WalBatch(msgspec.Struct, frozen=True):
@@ -102,7 +103,7 @@ class WalBatch(msgspec.Struct, frozen=True):
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
-    """Identifies a segment's owner and its position in the log."""
+    """Identifies the node that wrote a segment, and the segment's position in the WAL."""
 
     epoch: int
     cluster: bytes
@@ -120,13 +121,13 @@ class SegmentContents(msgspec.Struct, frozen=True):
     end: int
     """The offset just past the last valid batch."""
     used: int
-    """The offset just past the last nonzero byte. It exceeds `end` only if torn or corrupt."""
+    """The offset just past the last nonzero byte. Exceeds `end` if the tail is torn or corrupt."""
     corrupt_at: int | None
-    """The offset of corruption that power loss can't explain, or None if there is none."""
+    """The offset of the first corrupt record, or None. A torn write doesn't count as corruption."""
 
 
 def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> bytes:
-    """Return the first 64 bytes of a segment."""
+    """Encode a segment's 64-byte header."""
     assert sequence > 0
     head = _HEADER.pack(
         MAGIC,
@@ -152,7 +153,7 @@ def decode_header(data: bytes) -> SegmentHeader | None:
 
 
 def salt_of(header: bytes) -> int:
-    """Return the salt of the records in the segment with this header."""
+    """Return the CRC salt for the records in the segment with this header."""
     return int(_CRC.unpack_from(header, 60)[0])
 
 
@@ -173,7 +174,7 @@ def encode_batch(records: Sequence[WalRecord], number: int, salt: int) -> bytes:
 
 
 def batch_crc(batch: bytes) -> int:
-    """Return the CRC of an encoded batch's first record, by which other records refer to it."""
+    """Return the CRC of an encoded batch's first record, which identifies the batch."""
     return int(_HEAD.unpack_from(batch)[1])
 
 
@@ -235,17 +236,18 @@ def _number(data: bytes, offset: int) -> int:
 
 
 def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> bool:
-    """Return whether power loss explains the invalid record at `offset` in the unfinished batch."""
-    # Skip over this batch's payloads, because a stored value may itself look like a log.
+    """Return whether the invalid record at `offset` can be explained by a torn write."""
+    # Skip over this batch's payloads, because a stored value may itself contain WAL records.
     after = offset
     while (length := _length(data, after, salt)) is not None and _number(data, after) == number:
         after += _size(length)
     for next_offset in range(after, used, 8):
         found = _record(data, next_offset, salt)
         if found is not None and found[1] > number:
-            # A later batch exists, so the invalid record had been synced.
+            # A later batch exists, so the invalid record was fully synced and can't be torn.
             return False
-    # Power was lost again while a torn tail was being zeroed. A valid header is never all zeros.
+    # An all-zero header is never valid. It can result from a second power loss while a torn tail
+    # was being zeroed.
     if not data[offset : offset + HEAD_SIZE].strip(b"\0"):
         return True
     length = _length(data, offset, salt)

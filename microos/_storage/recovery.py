@@ -43,7 +43,7 @@ _decode_seal: Decoder[SegmentSeal] = Decoder(SegmentSeal)
 
 
 class WalTail(msgspec.Struct, frozen=True):
-    """The position at which writing resumes."""
+    """The position in the last WAL segment at which writing resumes."""
 
     sequence: int
     salt: int
@@ -54,13 +54,13 @@ class WalTail(msgspec.Struct, frozen=True):
     """Start of the last valid batch. The bytes from here to `end` must be rewritten."""
     end: int
     used: int
-    """The bytes from `end` to here are torn and must be zeroed."""
+    """End of the torn write. The bytes from `end` up to this offset must be zeroed."""
     seal: int | None
-    """CRC of the seal, if this segment is sealed but the next one doesn't exist yet."""
+    """CRC of the seal record, if this segment is sealed but the next one doesn't exist yet."""
 
 
 class RecoveredLog(msgspec.Struct, frozen=True):
-    """The state recovered from the log."""
+    """The Raft state recovered from the write-ahead log."""
 
     hard_state: HardState
     entries: tuple[RaftEntry, ...]
@@ -104,8 +104,8 @@ def hard_state_record(hard_state: HardState) -> WalRecord:
 def newer(known: HardState, found: HardState) -> HardState:
     """Merge two hard states, taking the later term with its vote, and the higher commit index.
 
-    They can be out of order, because a write that failed on a full disk may be retried after a
-    later one.
+    Hard states can be written out of order, because a write that failed on a full disk may be
+    retried after a later write has succeeded.
     """
     commit = max(known.commit, found.commit)
     if found.term > known.term:
@@ -168,7 +168,7 @@ def _read(
         if previous is not None and header.sequence != previous + 1:
             raise _corruption_error(segment_name(previous + 1), 0, "a segment")
         if previous is not None and header.previous != seal:
-            raise _corruption_error(name, 56, "the CRC of the seal before it")
+            raise _corruption_error(name, 56, "the CRC of the previous segment's seal")
         contents = read_segment(segments[name], header.salt)
         if contents.corrupt_at is not None or not contents.batches:
             # The first batch is synced before the segment is renamed, so it can't be missing.
@@ -238,8 +238,8 @@ class _LogState:
     def _append(self, entries: list[RaftEntry], name: str, offset: int) -> None:
         """Append entries, overwriting the log from their first index onward.
 
-        If the log is empty, they may start at any index, because a later snapshot mark may cover
-        the entries before them. `finish` checks that one does.
+        If the log is empty, the entries may start at any index, because a snapshot recorded later
+        in the WAL may cover the gap. `finish` verifies that no gap remains.
         """
         first = entries[0].index if entries else 0
         if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:
@@ -261,7 +261,8 @@ class _LogState:
         elif self._mark is not None and mark.index < self._mark.index:
             return
         elif not self._matches(mark):
-            # A member may apply an entry before its own log contains it.
+            # The snapshot can be ahead of the WAL, because a member may apply an entry before
+            # writing it.
             self._entries.clear()
         self._mark = mark
 
@@ -272,7 +273,7 @@ class _LogState:
         return position < len(self._entries) and self._entries[position].term == mark.term
 
     def finish(self, tail: WalTail | None) -> RecoveredLog:
-        """Validate the result and return it."""
+        """Check that the replayed state is consistent, and return it."""
         mark, entries, hard_state = self._mark, self._entries, self._hard_state
         covered = mark.index if mark is not None else 0
         first = min(self._highest, default=1)
@@ -291,8 +292,8 @@ class _LogState:
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the log is corrupt: expected {expected} in {name} at {offset}; "
-        "nothing was removed, but this member must be replaced",
+        f"the write-ahead log is corrupt: expected {expected} in {name} at offset {offset}; "
+        "no data was deleted, but this member must be replaced",
         file=name,
         offset=offset,
     )

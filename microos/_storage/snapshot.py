@@ -1,8 +1,9 @@
 """Snapshot files, which hold the state of all state machines at one log index.
 
-The state and its index share a file, so that a crash can't separate them (etcd#13766). The same
-format is used on disk and on the network. Files are named `snap-<index>-<term>.snap`, with 16
-hexadecimal digits for each number. All integers are little-endian. The header comes first:
+The state and its log index are stored in the same file, so that a crash can't separate them
+(etcd#13766). The same format is used on disk and on the network. Files are named
+`snap-<index>-<term>.snap`, with 16 hexadecimal digits for each number. All integers are
+little-endian. The header comes first:
 
 | offset | size | field |
 |---|---|---|
@@ -14,7 +15,8 @@ hexadecimal digits for each number. All integers are little-endian. The header c
 | 24 | 4 | zero |
 | 28 | 4 | CRC-32 of bytes 0–27 |
 
-It is followed by chunks aligned to 8 bytes, the first of which holds the mark as MessagePack:
+It is followed by chunks aligned to 8 bytes, the first of which holds the `SnapshotMark` as
+MessagePack:
 
 | offset | size | field |
 |---|---|---|
@@ -33,9 +35,9 @@ The file ends with a 32-byte trailer:
 | 24 | 4 | number of chunks, including the mark |
 | 28 | 4 | CRC-32 of the trailer's first 28 bytes |
 
-A file is valid only as a whole, and is used only once the log refers to it. To save one, we write a
-temporary file, sync it, rename it, sync the directory, write the mark to the log, and finally
-delete older snapshots.
+A snapshot is used only if the whole file is valid and the WAL references it. To save a snapshot, we
+write a temporary file, sync it, rename it, sync the directory, record the snapshot's mark in the
+WAL, and finally delete older snapshots.
 """
 
 from __future__ import annotations
@@ -60,10 +62,10 @@ VERSION = 2
 HEAD_SIZE = 32
 TRAILER_SIZE = 32
 CHUNK_MAX = 4 * limits.MIB
-"""The largest chunk accepted. State machines produce at most `limits.SNAPSHOT_CHUNK` bytes."""
+"""Maximum accepted chunk size. State machines produce at most `limits.SNAPSHOT_CHUNK` bytes."""
 
 WRITE_BYTES = 1 * limits.MIB
-"""Bytes per write, kept small so that WAL writes can be interleaved."""
+"""Bytes per write, kept small so that writing a snapshot doesn't hold up WAL writes."""
 
 _HEAD = struct.Struct("<8sHHIQI")
 _CHUNK = struct.Struct("<IIQ")
@@ -76,7 +78,7 @@ _decode_mark: Decoder[SnapshotMark] = Decoder(SnapshotMark)
 
 
 def snapshot_name(mark: SnapshotMark) -> str:
-    """Return the file name for `mark`. Names sort by index."""
+    """Return the file name of the snapshot at `mark`. Names sort by log index."""
     return f"snap-{mark.index:016x}-{mark.term:016x}.snap"
 
 
@@ -124,7 +126,7 @@ async def write_snapshot(disk: Disk, mark: SnapshotMark, chunks: Iterable[bytes]
     """Write a snapshot file durably, and return its name.
 
     Raises:
-        StorageError: With reason `full` or `failed`. The log is unchanged, and the partial file has
+        StorageError: With reason `full` or `failed`. The WAL is unchanged, and the partial file has
             been removed.
     """
     name = snapshot_name(mark)
@@ -137,7 +139,7 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
     """Return the raw snapshot file for `mark`, leaving validation to `decode_snapshot`.
 
     Raises:
-        StorageError: With reason `damaged` if the file is missing, or `failed`.
+        StorageError: With reason `damaged` if the file is missing, or `failed` on an I/O error.
     """
     name = snapshot_name(mark)
     with wrap_os_errors(name):
@@ -145,16 +147,16 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
             return await read_file(disk, name)
         except FileNotFoundError as error:
             raise CorruptionError(
-                f"the log refers to the snapshot {name}, which is missing", file=name
+                f"the Raft log refers to the snapshot {name}, which is missing", file=name
             ) from error
 
 
 async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
-    """Return the saved state for `mark`, in the chunks that it was written in.
+    """Read and validate the snapshot at `mark`, and return its chunks.
 
     Raises:
-        StorageError: With reason `damaged` if the file is missing, corrupt or has a different mark,
-            or `failed`.
+        StorageError: With reason `damaged` if the file is missing, corrupt or doesn't match `mark`,
+            or `failed` on an I/O error.
     """
     name = snapshot_name(mark)
     found, chunks = decode_snapshot(await read_snapshot_bytes(disk, mark), name)
@@ -164,7 +166,7 @@ async def read_snapshot(disk: Disk, mark: SnapshotMark) -> tuple[bytes, ...]:
 
 
 async def drop_older(disk: Disk, mark: SnapshotMark) -> None:
-    """Delete the snapshots older than `mark`, which the log must already refer to.
+    """Delete the snapshots older than `mark`, which must already be recorded in the WAL.
 
     Raises:
         StorageError: With reason `failed`.
@@ -191,7 +193,7 @@ async def _drop(disk: Disk, unwanted: Callable[[str], bool]) -> None:
 
 
 def _pieces(mark: SnapshotMark, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the file piece by piece, to avoid holding a second copy in memory."""
+    """Yield the encoded snapshot incrementally, to avoid holding a second copy in memory."""
     head = _HEAD.pack(MAGIC, VERSION, HEAD_SIZE, 0, mark.index, 0)
     head += _CRC.pack(crc32(head))
     file_hash = xxhash.xxh3_64(head)
@@ -257,7 +259,7 @@ def _payload(data: bytes, offset: int, end: int, number: int) -> bytes | None:
 
 def _corruption_error(name: str, offset: int, expected: str) -> CorruptionError:
     return CorruptionError(
-        f"the snapshot is corrupt: expected {expected} in {name} at {offset}; "
+        f"the snapshot is corrupt: expected {expected} in {name} at offset {offset}; "
         "the state must be restored from another member",
         file=name,
         offset=offset,

@@ -32,7 +32,7 @@ from microos.errors import StorageError
 
 LOCK = "lock"
 LOCK_SIZE = 200
-"""An upper bound on the size of the lock file, which holds the PID and `_lock_fingerprint`."""
+"""An upper bound on the size of the lock file, which holds a PID and a fingerprint."""
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 """A random ID that changes whenever this machine boots (Linux; see random(4))."""
@@ -56,7 +56,7 @@ class SystemDisk:
         self._directory = directory
         self._lock = lock
         self._open: dict[int, None] = {}
-        """The open file descriptors. Only the I/O thread touches this."""
+        """The open file descriptors, which are accessed only from the I/O thread."""
         self._closed = False
         close_in_children(self, SystemDisk._close_copies)
 
@@ -102,12 +102,13 @@ class SystemDisk:
         return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
     def keep_in_use(self) -> None:
-        """Keep `predecessor_ended` false for later users of the directory until this process exits.
+        """Mark the directory as in use until this process exits, even after `close`.
 
-        Closing the disk proves nothing about application threads that outlive their node.
+        Until then, `predecessor_ended` is false for anyone who acquires the directory. This is
+        needed when application threads may still be running after their node has stopped.
         """
-        with suppress(OSError):  # A file system without flock support fails `_is_unused` too.
-            # Deliberately never closed: the operating system releases the lock with the process.
+        with suppress(OSError):  # If flock is unsupported, `_is_unused` returns False anyway.
+            # This descriptor is deliberately leaked, so that the lock is held until process exit.
             fcntl.flock(os.dup(self._directory), fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     async def close(self) -> None:
@@ -125,7 +126,7 @@ class SystemDisk:
             raise OSError(errno.EBADF, "the disk was closed")
         return await self._thread.run(work)
 
-    # These run on the I/O thread.
+    # Blocking helpers, which run on the I/O thread.
 
     def _open_blocking(self, name: str, create: bool) -> int:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
@@ -176,7 +177,7 @@ class SystemFile:
         await self._disk._thread.begin(work).wait()
 
     async def _run(self, work: Callable[[], T]) -> T:
-        # Descriptor numbers are reused, so a closed one could refer to a different file.
+        # File descriptors are reused, so a closed descriptor could now refer to a different file.
         if self._closed:
             raise OSError(errno.EBADF, "the file is closed")
         return await self._disk._run(work)
@@ -231,7 +232,7 @@ class _DiskJob:
 
 
 def _open_and_lock(path: Path) -> tuple[int, int, bool]:
-    """Return the descriptors of the directory and of its lock file, and `predecessor_ended`."""
+    """Lock `path`, and return (directory descriptor, lock descriptor, `predecessor_ended`)."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -282,10 +283,11 @@ def _is_unused(directory: int) -> bool:
 
 
 def _lock_fingerprint(lock: int) -> bytes:
-    """Identify this lock file uniquely until the next reboot, or return b"" without a boot ID.
+    """Return an identifier for this lock file that is unique until the next reboot.
 
-    Acquiring the lock proves nothing about a process that has locked a copy of the file, or the
-    same file on another machine.
+    Acquiring the lock doesn't prove that its previous holder has exited if that process locked a
+    copy of the file, or locked the same file from another machine. The fingerprint detects those
+    cases. It is empty if the system has no boot ID.
     """
     try:
         boot = BOOT_ID.read_text().strip()

@@ -6,13 +6,13 @@
     segment n+1 │ hard state, mark │ batches …          2. write the seal of n, rename n+1
 
 The next segment is preallocated before the current one is sealed, so a full disk is detected
-(`full`) before anything has changed. The reserve at the end of each segment still accepts hard
-states and snapshot marks, which lets a member with a full disk keep voting. Every segment starts
-with the hard state and the latest mark, so older segments can be deleted once a snapshot covers
-their entries.
+(`full`) before anything has changed. Space is reserved at the end of each segment for hard states
+and snapshot marks, which lets a member with a full disk keep voting. Every segment starts with the
+hard state and the latest mark, so older segments can be deleted once a snapshot covers their
+entries.
 
 A new commit index doesn't trigger a write of its own, but is stored with the next batch. This also
-keeps all of a batch's bytes under a single fsync, which `records.py` relies on.
+ensures that each batch is covered by exactly one fsync, which `records.py` relies on.
 
 Any other failed or cancelled write or fsync closes the log permanently (`failed`), because the
 state of the disk is then unknown and a second fsync could report success without writing the data.
@@ -75,17 +75,17 @@ from microos.raft.entry import HardState, PersistBatch, SnapshotMark
 BROKEN = ".broken"
 BROKEN_KEPT = 3
 RESERVE = 64 * limits.KIB
-"""Bytes at the end of each segment that are reserved for about 600 hard states and marks."""
+"""Bytes reserved at the end of each segment, for about 600 hard states and snapshot marks."""
 
 SEAL_SIZE = 32
 ENTRY_OVERHEAD = 48
 
 
 async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Rename the log and snapshots of an earlier cluster epoch to `epoch-<n>-…`.
+    """Rename the WAL and snapshot files of an earlier cluster epoch to `epoch-<n>-…`.
 
-    If this is interrupted, the next call resumes it, because the last segment keeps its name until
-    all other renames are durable.
+    If the operation is interrupted, the next call resumes it, because the last segment isn't
+    renamed until all other renames are durable.
     """
     with wrap_os_errors("the log of an earlier epoch"):
         names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
@@ -120,7 +120,7 @@ class WriteAheadLog:
         self._written = HardState()
         """The hard state on disk. `_hard_state` may have a newer commit index."""
         self._entries_dropped = False
-        """Whether a full disk dropped entries, which later commit indexes may refer to."""
+        """Whether the last attempt to write entries failed because the disk was full."""
         self._mark: SnapshotMark | None = None
 
         self._highest: dict[int, Index] = {}
@@ -137,22 +137,23 @@ class WriteAheadLog:
     async def open(
         disk: Disk, identity: DirectoryIdentity, *, segment_bytes: int = limits.SEGMENT_BYTES
     ) -> tuple[WriteAheadLog, RecoveredLog]:
-        """Recover or create the log in the directory, and return it with the recovered state.
+        """Recover or create the WAL in the directory, and return it with the recovered state.
 
-        A torn tail is saved to a separate file and then removed. Snapshots that the log doesn't
-        refer to are deleted.
+        A torn write at the end of the WAL is copied to a separate file and then truncated.
+        Snapshots that the WAL doesn't reference are deleted.
 
         Args:
-            segment_bytes: The size of new segments. An oversized batch gets a larger one.
+            segment_bytes: The size of new segments. A segment is enlarged if needed to fit a single
+                batch.
 
         Raises:
-            CorruptionError: If the log is corrupt. Nothing is changed, and the member must never
+            CorruptionError: If the WAL is corrupt. No files are modified, and the member must never
                 vote again.
             StorageError: With reason `foreign`, `full` or `failed`.
         """
         if await is_quarantined(disk):
             raise CorruptionError(
-                "the log was quarantined but no new identity was saved; repeat the quarantine"
+                "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
             )
         wal = WriteAheadLog(disk, identity, segment_bytes)
         with wrap_os_errors("the log"):
@@ -168,14 +169,15 @@ class WriteAheadLog:
         return wal, recovered
 
     async def write(self, batches: Sequence[PersistBatch]) -> None:
-        """Write the Raft core's batches in order. All but a bare commit index is durable on return.
+        """Write the Raft core's batches in order, and return once they are durable.
 
-        Up to `limits.WAL_BATCH_MAX` bytes of batches are grouped into one write and one fsync.
+        Up to `limits.WAL_BATCH_MAX` bytes of batches are grouped into one write and one fsync. If
+        only the commit index has changed, it is deferred until the next write.
 
         Raises:
-            StorageError: With reason `full` if the disk is full. A prefix of the batches may be
-                durable, but nothing is corrupt, so the same batches can be retried later; batches
-                that contain only a hard state are still accepted. Reason `failed` is permanent.
+            StorageError: With reason `full` if the disk is full. Some of the batches may have been
+                written, but it is safe to retry all of them later. Batches that contain only a hard
+                state are still accepted. With reason `failed`, the WAL is permanently unusable.
         """
         try:
             self._lock.acquire_nowait()
@@ -192,8 +194,8 @@ class WriteAheadLog:
         """Record that the snapshot at `mark` is durable, and delete the segments that it covers.
 
         Raises:
-            StorageError: With reason `full`, in which case nothing has changed, or `failed`, which
-                is permanent.
+            StorageError: With reason `full` if the disk is full, in which case nothing has changed,
+                or `failed` if the WAL is permanently unusable.
         """
         async with self._lock:
             with self._fail_permanently():
@@ -201,13 +203,14 @@ class WriteAheadLog:
                     await self._append([WalRecord(RecordKind.MARK, encode(mark))], small=True)
                     self._mark = mark
                 for sequence in self._covered(mark):
-                    # Delete one by one, oldest first, so that a crash cannot leave a gap.
+                    # Delete segments one at a time, oldest first, so that a crash can't leave a gap
+                    # in the WAL.
                     await self._disk.remove(segment_name(sequence))
                     await self._disk.sync()
                     del self._highest[sequence]
 
     async def close(self) -> None:
-        """Flush the pending commit index if there is space, and close the log but not the disk."""
+        """Flush the pending commit index, if possible, and close the WAL. The disk stays open."""
         async with self._lock:
             if self._file is not None and not self._failed and self._hard_state != self._written:
                 with suppress(StorageError), self._fail_permanently():
@@ -252,7 +255,7 @@ class WriteAheadLog:
                 self._highest[self._sequence] = last
 
     async def _append(self, records: Sequence[WalRecord], *, small: bool) -> None:
-        """Write one batch and sync it. Only `small` batches may use the reserve."""
+        """Write one batch and sync it. Only `small` batches may use the reserved space."""
         hard_state = self._hard_state
         if hard_state != self._written:
             records = [*records, hard_state_record(hard_state)]
@@ -315,7 +318,7 @@ class WriteAheadLog:
 
     @contextmanager
     def _fail_permanently(self) -> Iterator[None]:
-        """Close the log permanently after any error in the block except `full`."""
+        """Mark the WAL as failed if the block raises any error other than a full disk."""
         if self._failed:
             raise StorageError(
                 f"the log is closed because of an earlier error: {self._failed}; restart the node",
@@ -328,7 +331,8 @@ class WriteAheadLog:
                 self._failed = str(error)
             raise
         except OSError as error:
-            # This includes ENOSPC: the space was preallocated, so the state of the disk is unknown.
+            # Even ENOSPC is fatal here. The space was preallocated, so the error is unexpected and
+            # leaves the segment in an unknown state.
             self._failed = f"the disk failed: {error.strerror or error}"
             raise StorageError(
                 f"{self._failed}; writes not yet synced may be lost; restart the node",
@@ -346,7 +350,7 @@ class WriteAheadLog:
         tail = recovered.tail
         if tail is None and any(name.startswith("snap-") for name in names):
             raise CorruptionError(
-                "the data directory has snapshots but no log; the log was deleted"
+                "the data directory has snapshots but no log; the WAL files were deleted"
             )
         for name in names:
             if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):
@@ -374,9 +378,9 @@ class WriteAheadLog:
         """Remove a torn tail, rewrite the last valid batch, and return the open segment.
 
         Zeroing the tail in place is risky, because power loss during that write could leave bytes
-        that look like corruption, so the segment is replaced with a fresh copy. It is repaired in
-        place only if there is no space for the copy; at worst, the member is then quarantined on
-        its next start.
+        that look like corruption. The segment is therefore replaced with a repaired copy, unless
+        there is no space for one. If an in-place repair is interrupted, the worst outcome is that
+        the WAL is quarantined on the next start.
         """
         name = segment_name(tail.sequence)
         if tail.used > tail.end:
@@ -390,7 +394,7 @@ class WriteAheadLog:
                 await self._disk.rename(name + TEMPORARY_SUFFIX, name)
                 return file
         file = await self._disk.open(name)
-        self._file = file  # So that the file is closed if an error follows.
+        self._file = file  # Ensures that the file is closed if the write below fails.
         rewritten = [data[tail.last_start : tail.end], bytes(tail.used - tail.end)]
         await file.write(rewritten, tail.last_start, sync=True)
         return file
@@ -427,7 +431,10 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
 
 
 def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:
-    """Group the batches into writes, each with as many as fit and at least one."""
+    """Split the batches into groups of up to `limits.WAL_BATCH_MAX` bytes, one per write.
+
+    A batch that exceeds the limit forms a group of its own.
+    """
     group: list[PersistBatch] = []
     size = 0
     for batch in batches:

@@ -1,8 +1,9 @@
 """Local health awareness: a score for how unreliable this node's own timing is.
 
-A slow node must not blame its peers. Its score rises when a probe fails without even a nack, and
-when it has to refute an accusation; probe intervals and timeouts are then multiplied by score + 1.
-Event loop lag puts a floor under the score, because late wake-ups are the first sign of a stall.
+A slow node must not mistake its own delays for peer failures. Its score increases when a probe
+fails without even a nack, and when it has to refute a suspicion; probe intervals and timeouts are
+then multiplied by score + 1. Event loop lag sets a lower bound on the score, because late timers
+are the first sign of a stall. With T as the probe interval:
 
     effective score = max(score, min(7, floor(4 · lag / T)))
 
@@ -14,12 +15,12 @@ from __future__ import annotations
 from collections import deque
 
 LATENESS_MIN = 0.001
-"""Wake-ups that are late by fewer seconds than this are within timer resolution and ignored."""
+"""Timer delays shorter than this many seconds are within timer resolution and are ignored."""
 
 
 def lag_floor(lag: float, interval: float, highest: int) -> int:
     """Return the minimum score for an event loop that lags by `lag` seconds."""
-    # The epsilon keeps rounding from pushing a lag of exactly T/4 into the step below.
+    # The epsilon prevents a lag of exactly `interval / 4` from being rounded down a step.
     return min(highest, int(4.0 * lag / interval + 1e-9))
 
 
@@ -27,11 +28,11 @@ class Awareness:
     """This node's local health score and event loop lag."""
 
     def __init__(self, *, score_count: int, interval: float) -> None:
-        """Start out healthy.
+        """Start with a score of 0, which means healthy.
 
         Args:
             score_count: The number of possible scores, which range from 0 to `score_count - 1`.
-            interval: The probe interval T, in seconds.
+            interval: The probe interval, in seconds.
         """
         self._highest = score_count - 1
         self._interval = interval
@@ -43,7 +44,7 @@ class Awareness:
         self.score = max(0, min(self._highest, self.score + by))
 
     def add_lateness(self, lateness: float, now: float) -> None:
-        """Record how many seconds late a wake-up was."""
+        """Record that a timer fired `lateness` seconds late."""
         if lateness < LATENESS_MIN:
             return
         # Sliding-window maximum: an older, smaller sample can never be the maximum again.
@@ -52,7 +53,7 @@ class Awareness:
         self._lateness.append((now, lateness))
 
     def lag(self, now: float) -> float:
-        """Return the worst lateness of the last three probe intervals, in seconds."""
+        """Return the longest timer delay in the last three probe intervals, in seconds."""
         while self._lateness and self._lateness[0][0] < now - 3.0 * self._interval:
             self._lateness.popleft()
         return self._lateness[0][1] if self._lateness else 0.0

@@ -7,8 +7,8 @@ Digest-based anti-entropy repairs the rest.
     tier (transmissions)  0: [big … small]  1: [big … small]  …
                           └── lowest tier first, largest item that still fits ──▶ packet
 
-A newer update replaces the queued one about the same subject, so the size of the queue is bounded
-by that of the member table. Items are never split across packets.
+A newer update replaces the queued one about the same subject, so the queue length is bounded by
+the size of the member table. Items are never split across packets.
 
 Source: SWIM §4.1; memberlist, queue.go.
 """
@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from microos._base import limits
 
 Subject = tuple[str, ...]
-"""What an item is about: ("member", node_id) or ("state", node_id, kind)."""
+"""The key of a queued update: ("member", node_id) or ("state", node_id, kind)."""
 
 MESSAGES_MAX = limits.DATAGRAM_MESSAGES
 HEADER_SIZE = 3
@@ -124,7 +124,7 @@ class BroadcastQueue:
         return out
 
     def check(self) -> None:
-        """Assert that there is one item per subject, in order, and that sizes add up."""
+        """Assert that the queue is sorted, has one item per subject, and has the right size."""
         assert self._order == sorted(self._items.values())
         assert list(self._data) == [s for s in self._data if s in self._items]
         assert len(self._data) == len(self._items)

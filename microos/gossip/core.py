@@ -9,13 +9,13 @@ Messages, driver results and the time go in, and effects come out:
     clock ──────▶ wake ───┘                 ├─▶ dials      join, probe, evidence
                                             └─▶ diagnostic events
 
-An accusation proceeds as follows:
+A failure is detected and confirmed as follows:
 
     probe fails ─▶ suspect ─▶ six verifiers probe in parallel ─▶ confirmations ─▶ dead
                       └─▶ the suspect is notified first and refutes: alive(i + 1)
 
 After a stall, a node discards its pending probes, because their timeouts only measured its own
-delay. It accuses no one until it has drained the packets that queued up in its socket.
+delay. It doesn't suspect any peer until it has drained the packets that queued up in its socket.
 
 Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard"
 (arXiv:1707.00788); hashicorp/memberlist and serf; ringpop's heal by reincarnation.
@@ -71,10 +71,13 @@ from microos.gossip.updates import UpdateHandler
 from microos.settings import GossipSettings
 
 NOTICE_INTERVAL = 1.0
-"""Minimum seconds between `DeadNotice`s to a member that is listed as dead but still sending."""
+"""Minimum seconds between `DeadNotice`s to a member that is marked dead but still sends packets."""
 
 STALL_RATIO = 0.5
-"""A node that wakes later than this fraction of T was stalled, and discards its pending probes."""
+"""How late a timer may fire, as a fraction of the probe interval.
+
+After a longer delay, the node considers itself to have stalled and discards its pending probes.
+"""
 
 
 class Gossip:
@@ -91,16 +94,17 @@ class Gossip:
         remembered: MemberFile | None = None,
         signer: AnnouncementSigner | None = None,
     ) -> None:
-        """Start as the only known member.
+        """Create a member table that contains only this node.
 
         Args:
-            me: This node. Its record is empty until you call `announce`.
+            me: This node's identity. Its member record is empty until you call `announce`.
             settings: Timeouts, intervals and size limits.
             random: The core's only source of randomness.
             now: The node's clock, in seconds.
-            wall_ms: Unix time in milliseconds, a lower bound for the first incarnation.
+            wall_ms: Unix time in milliseconds, used as a lower bound for the first incarnation.
             remembered: The contents of the member file, if there is one.
-            signer: Signs and verifies members' announcements. Without one, anyone can forge them.
+            signer: Signs and verifies members' announcements. Without a signer, announcements can
+                be forged.
 
         Raises:
             LimitError: If the name or the labels are too long.
@@ -158,7 +162,10 @@ class Gossip:
     # The interface shared by all cores: receive, wake, deadline and take.
 
     def receive(self, message: Message, sender: GossipSender | None, now: float) -> None:
-        """Handle a peer's message, or a driver result, for which `sender` may be None."""
+        """Handle a message from a peer or a result from the driver.
+
+        `sender` may be None for driver results.
+        """
         if isinstance(message, DialCompleted):
             self._detect_stall(now)
             self._on_dial_completed(message, now)
@@ -181,7 +188,7 @@ class Gossip:
     def receive_batch(
         self, messages: Iterable[DatagramMessage], sender: GossipSender, now: float
     ) -> None:
-        """Handle the messages of one datagram, starting with those that belong to probes."""
+        """Handle the messages in one datagram, processing probe messages first."""
         if sender.boot == self._state.me.boot:
             return
         self._detect_stall(now)
@@ -241,15 +248,15 @@ class Gossip:
         """The number of queued broadcasts, which is bounded by the size of the member table."""
         return len(self._state.queue)
 
-    # Requests from the node. Their outcomes are reported as diagnostic events.
+    # Requests from the local node. Their outcomes are reported as diagnostic events.
 
     def join(
         self, addresses: Sequence[Address], now: float, removed: Sequence[Address] = ()
     ) -> None:
         """Join the cluster through the seeds at `addresses`, or rejoin it after leaving.
 
-        A seed is retried indefinitely while no live member is known at its address. Seeds in
-        `removed` are no longer tried.
+        Each seed is retried indefinitely, as long as no live member is known at its address. The
+        addresses in `removed` are dropped from the seed list.
         """
         if self._state.has_left:
             self._leaving.cancel()
@@ -259,7 +266,7 @@ class Gossip:
         self._rejoiner.join(addresses, now)
 
     def leave(self, now: float) -> None:
-        """Announce that this node is leaving. A `LeaveCompleted` event follows when it is done."""
+        """Announce that this node is leaving. `LeaveCompleted` is emitted on completion."""
         state = self._state
         if state.has_left:
             return
@@ -269,7 +276,7 @@ class Gossip:
         state.table.move(state.me, state.me.incarnation + 1, MemberState.LEFT, now)
         state.reserve_incarnations()
         state.broadcast(("member", state.me.node_id), state.own_announcement(), now)
-        # Save the members, because the seeds may be gone by the time this node restarts.
+        # Persist the member list, because the seeds may no longer exist when this node restarts.
         state.save()
         self._leaving.start(now)
 
@@ -296,7 +303,7 @@ class Gossip:
             self._state.raise_incarnation(self._state.me.incarnation + 1, now)
 
     def supersede(self, incarnation: int, now: float) -> None:
-        """Advance past an incarnation that an earlier process of this node used."""
+        """Raise this node's incarnation above one that it used in a previous run."""
         if not self._state.has_left and self._state.me.incarnation <= incarnation < 1 << 62:
             self._state.raise_incarnation(incarnation + 1, now)
 
@@ -331,7 +338,7 @@ class Gossip:
         self._state.foreign.clear()
 
     def forget(self, node_id: NodeId, now: float) -> None:
-        """Mark a member as left throughout the cluster. If it is alive, it will refute this.
+        """Mark a member as left throughout the cluster. A member that is alive will refute this.
 
         Raises:
             RejectedError: If `node_id` is unknown or refers to this node.
@@ -359,7 +366,7 @@ class Gossip:
         return {e.node_id: e.heard_at for e in self._state.table.entries.values() if e is not me}
 
     def seeds_missing(self) -> dict[Address, JoinOutcome]:
-        """Return the seeds at which no live member is known, with each one's last join outcome."""
+        """Map each seed address that has no live member to its last join outcome."""
         state = self._state
         return {
             address: state.join_outcomes.get(address, NO_RESPONSE)
@@ -454,8 +461,8 @@ class Gossip:
         if not self._state.has_left:
             self._prober.start(now, immediately=True)
         self._state.settle_until = now + interval
-        # An ack for a ping sent after the stall ends the settling period early, because it is
-        # queued in the socket behind everything that arrived during the stall.
+        # End the post-stall grace period early once a ping sent after the stall is acked. That ack
+        # is queued in the socket behind every packet that arrived during the stall.
         self._state.settle_seq = self._state.seq
         self._state.out.emit(diagnostics.GossipStalled(gap))
 
@@ -498,8 +505,8 @@ def _validate_local_member(me: LocalMember) -> None:
         )
     if labels_size > limits.LABEL_LENGTH or len(me.labels) > 64:
         raise LimitError(
-            f"node {me.name!r} has {len(me.labels)} labels of {labels_size} bytes, but at most 64 "
-            f"labels and {limits.LABEL_LENGTH} bytes are allowed; use fewer or shorter labels",
+            f"node {me.name!r} has {len(me.labels)} labels totaling {labels_size} bytes, but the "
+            f"limit is 64 labels and {limits.LABEL_LENGTH} bytes; use fewer or shorter labels",
             reason="size",
         )
 

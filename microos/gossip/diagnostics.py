@@ -7,7 +7,7 @@ from microos.gossip.members import MemberState
 
 
 class MemberJoined(msgspec.Struct, frozen=True, gc=False):
-    """A new member has joined, or one that had left has rejoined."""
+    """A new member has joined the cluster, or a member that had left has rejoined it."""
 
     _logged_as = ("info", "joined")
 
@@ -17,7 +17,7 @@ class MemberJoined(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberUpdated(msgspec.Struct, frozen=True, gc=False):
-    """A member changed its name or labels, or a newer record for it has arrived."""
+    """A member's name, labels or member record changed."""
 
     node_id: NodeId
 
@@ -43,7 +43,7 @@ class MemberRestarted(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberSuspected(msgspec.Struct, frozen=True, gc=False):
-    """A member is suspected for the first time in this incarnation."""
+    """A member is suspected of having failed. Emitted once per incarnation."""
 
     _logged_as = ("warning", "suspected")
 
@@ -70,7 +70,7 @@ class MemberDied(msgspec.Struct, frozen=True, gc=False):
     node_id: NodeId
     boot: BootId
     refused: bool
-    """Whether the evidence was refused connections rather than a timeout."""
+    """Whether the failure was detected through refused connections rather than a timeout."""
 
 
 class MemberLeft(msgspec.Struct, frozen=True, gc=False):
@@ -82,13 +82,13 @@ class MemberLeft(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemberReaped(msgspec.Struct, frozen=True, gc=False):
-    """A tombstone has expired."""
+    """The tombstone of a dead or departed member was removed from the member table."""
 
     node_id: NodeId
 
 
 class SelfAccused(msgspec.Struct, frozen=True, gc=False):
-    """Another node listed this one as suspect, dead or left, and this node refuted it."""
+    """This node refuted another node's report that it was suspect, dead or had left."""
 
     _logged_as = ("warning", "accused")
 
@@ -98,7 +98,7 @@ class SelfAccused(msgspec.Struct, frozen=True, gc=False):
 
 
 class LeaveCompleted(msgspec.Struct, frozen=True, gc=False):
-    """Enough members have acknowledged our departure, or it timed out. Links may now close."""
+    """The graceful leave was acknowledged or has timed out, so connections can now be closed."""
 
     acknowledged: int
 
@@ -120,14 +120,14 @@ class IdentityConflict(msgspec.Struct, frozen=True, gc=False):
 
 
 class ClusterMismatch(msgspec.Struct, frozen=True, gc=False):
-    """A node from another cluster sent us data, which is ignored. Emitted once per process."""
+    """A message from a node in another cluster was ignored. Emitted once per remote process."""
 
     boot: BootId
     theirs: int
 
 
 class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
-    """A member responds over TCP but not UDP. Emitted once until UDP works again."""
+    """A member responds over TCP but not over UDP. Not emitted again until UDP has recovered."""
 
     _logged_as = ("warning", "udp_blocked")
 
@@ -135,7 +135,7 @@ class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
 
 
 class GossipStalled(msgspec.Struct, frozen=True, gc=False):
-    """This node was stalled. Timeouts during the stall aren't held against other members."""
+    """This node was stalled. Probes that timed out during the stall don't count as failures."""
 
     _logged_as = ("warning", "stalled")
 
@@ -144,13 +144,13 @@ class GossipStalled(msgspec.Struct, frozen=True, gc=False):
 
 
 class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
-    """Anti-entropy changed `count` records in this node's table."""
+    """Anti-entropy repaired `count` records in this node's member table."""
 
     count: int
 
 
 class JoinRejected(msgspec.Struct, frozen=True, gc=False):
-    """A peer rejected our join request. Emitted once per address until the outcome changes."""
+    """A peer rejected this node's join request. Repeats of the same rejection aren't reported."""
 
     _logged_as = ("warning", "join_rejected")
 
@@ -161,7 +161,7 @@ class JoinRejected(msgspec.Struct, frozen=True, gc=False):
 
 
 class GossipDropped(msgspec.Struct, frozen=True, gc=False):
-    """A well-formed message was ignored because its content is unacceptable."""
+    """A well-formed message was dropped because it failed validation or exceeded a limit."""
 
     kind: str
 

@@ -23,7 +23,7 @@ from microos._base.types import NodeId
 
 BUCKETS = 16
 REPAIR_COOLDOWN = 30.0
-"""Seconds after a repair during which the same pair of digests doesn't trigger another."""
+"""Seconds to wait before repairing the same digest mismatch again."""
 
 PAIRS_MAX = 64
 SERVED_MAX = 8
@@ -31,7 +31,7 @@ SERVED_MAX = 8
 
 
 def member_hash(value: Any) -> int:
-    """Return the xxh64 of the encoded value. It is never 0, which means "not in the digest"."""
+    """Return the xxh64 of the encoded value. Never returns 0, which marks an absent member."""
     return u64(encode(value)) or 1
 
 
@@ -52,7 +52,7 @@ class TableDigest:
 
 
 def bucket_of(node_id: NodeId) -> int:
-    """Return the bucket of a member, 0..15."""
+    """Return the index of the member's digest bucket, from 0 to 15."""
     return u64(node_id.encode()) & (BUCKETS - 1)
 
 
@@ -95,7 +95,7 @@ class RepairScheduler:
         return True
 
     def start(self, now: float) -> bool:
-        """Try to claim this interval's one outgoing repair, and return whether that succeeded."""
+        """Return whether a repair may start now, allowing at most one per interval."""
         if now - self._started_at < self._interval:
             return False
         self._started_at = now
@@ -103,7 +103,7 @@ class RepairScheduler:
         return True
 
     def serve(self, now: float) -> bool:
-        """Count an incoming repair, and return whether it is within this interval's limit."""
+        """Count a repair request from a peer, and return whether it is within the rate limit."""
         if now - self._served_at >= self._interval:
             self._served_at, self._served = now, 0
         self._served += 1

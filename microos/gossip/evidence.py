@@ -1,15 +1,15 @@
-"""Refused connections as failure evidence, which detects a killed process within milliseconds.
+"""Fast failure detection: refused connections reveal a killed process within milliseconds.
 
-A link that closes without a goodbye, or a refused connection, suggests that the process has died
+A connection that is refused or closes unexpectedly suggests that the peer's process has died
 while its host is still up. The node investigates immediately with a ping and fresh dials:
 
     0 ms  ping + dial ── refused ──▶ 50 ms  dial ── refused ──▶ suspect (refused)
                       └─ timed out ▶ redial after 50 and 150 ms (a SYN may have been lost)
                       └─ accepted by the same process ▶ no accusation
 
-A verifier needs only one refused connection, because its accusation is already the second. A
-firewall that rejects connections makes a live process look dead, which is why a death takes two
-accusers, and why the suspect is notified first so that it can refute.
+A node that is verifying another node's suspicion needs only one refused connection. A firewall that
+rejects connections can make a live process look dead, so two nodes must report refused connections
+before a member is declared dead, and the suspect is notified first so that it can refute.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ import msgspec
 from microos._base.types import BootId
 
 REFUSAL_SPACING = 0.05
-"""Minimum seconds between two refused connections for both to count."""
+"""Minimum interval between refused connections, in seconds, for them to count separately."""
 
 REDIAL_DELAYS = (0.05, 0.15)
 """Seconds to wait before redialing after the first and second timeout."""
 
 
 class FailureEvidence(msgspec.Struct):
-    """The evidence collected against a process that is under investigation."""
+    """Evidence that a peer process has crashed, collected by redialing it."""
 
     boot: BootId
     needed: int
-    """The number of refused connections that justifies an accusation."""
+    """The number of refused connections required to suspect the process."""
     opened: float
-    """When the investigation started. A new one may replace it after one probe interval."""
+    """When the investigation started. It can be restarted after one probe interval."""
     refused_count: int = 0
     last: float = float("-inf")
-    """When the last counted connection was refused."""
+    """The time of the last refused connection that was counted."""
     timeouts: int = 0
 
     def refused(self, now: float) -> bool:
-        """Count a refused connection, and return whether there is enough evidence to accuse."""
-        # The second dial is due exactly one spacing after the first, so allow for rounding.
+        """Count a refused connection, and return whether the process should now be suspected."""
+        # The second dial is scheduled exactly `REFUSAL_SPACING` later, so allow for rounding error.
         if now - self.last >= REFUSAL_SPACING * 0.999:
             self.refused_count += 1
             self.last = now

@@ -1,12 +1,12 @@
-"""State exchange over links: a full push/pull on join, or only the buckets that differ.
+"""Member table synchronization: a full push/pull on join, or only the buckets that differ.
 
-A record of a live member is applied like any other update, but a record of a death is only a
-reason to probe, because the sender may have been the one that was partitioned. If the peer's table
-lists several of our live members as dead, a partition is healing, and the accused are notified
-first so that they can refute:
+Records of live members are applied like any other update. A record that marks a member as dead only
+triggers a probe, because the sender may itself have been partitioned from that member. If the
+peer's table lists several of our live members as dead, a partition is healing, so those members are
+notified first to give them a chance to refute:
 
-    sides meet ──▶ DeadNotice to each accused member ──▶ each increments its incarnation
-               └── 1 s ──▶ merge again, probing the members that haven't refuted
+    partition heals ──▶ DeadNotice to each accused member ──▶ each increments its incarnation
+                    └── 1 s ──▶ merge again, probing the members that haven't refuted
 
 Source: memberlist's push/pull; ringpop-go, heal_partition.go.
 """
@@ -44,18 +44,18 @@ from microos.gossip.state import GossipState, put_bounded
 from microos.gossip.updates import UpdateHandler
 
 MERGE_DELAY = 1.0
-"""Seconds between notifying the accused members and merging tables when a partition heals."""
+"""Seconds that members get to refute their death before tables are merged after a partition."""
 
 
 class StateExchange:
-    """Sends and merges member tables, remembering only which accused members it has notified."""
+    """Exchanges member tables with peers and merges them into the local table."""
 
     def __init__(self, state: GossipState, prober: Prober, updates: UpdateHandler) -> None:
         self._state = state
         self._prober = prober
         self._updates = updates
         self._notified: dict[NodeId, tuple[int, float]] = {}
-        """Members notified that a peer lists them as dead, with the incarnation and the time."""
+        """The incarnation and time of the last `DeadNotice` sent to each accused member."""
 
     def push_pull(self, node_id: NodeId, *, needs_reply: bool) -> None:
         join = self._state.table.size == 1
@@ -76,8 +76,8 @@ class StateExchange:
             self._state.out.stream(node_id, JoinRejection("other_cluster"))
             return
         if push.cluster and not self._state.cluster:
-            # Until we know our own cluster, adopt the first one we meet. Otherwise we could leak
-            # the members of one cluster into another.
+            # Until we know our own cluster ID, adopt the first one that a peer reports. Otherwise,
+            # we could leak the members of one cluster into another.
             self._state.cluster, self._state.cluster_from = push.cluster, node_id
         if push.join and isinstance(own, AliveUpdate) and own.node_id == node_id:
             holder = self._state.table.with_name(own.name, node_id)
@@ -85,7 +85,7 @@ class StateExchange:
                 address = holder.address
                 self._state.out.stream(node_id, JoinRejection("name", address.host, address.port))
                 if holder is not self._state.me:
-                    # The name is often held by the joining node's dead predecessor.
+                    # The name is often held by a crashed earlier instance of the joining node.
                     self._prober.investigate(holder, 2, now)
                 return
         self._merge(push.records, sender, node_id, now)
@@ -104,7 +104,7 @@ class StateExchange:
         if rejection.reason == "other_cluster" and source is not None:
             entry = self._state.table.entries.get(source)
             if source == node_id or entry is None or entry.state is not MemberState.ALIVE:
-                # The member from which we adopted the cluster was faulty or has exited.
+                # The member whose cluster ID we adopted was faulty or has exited.
                 self._state.cluster, self._state.cluster_from = 0, None
 
     def on_buckets(
@@ -153,7 +153,7 @@ class StateExchange:
 
     def _records_of(self, entry: MemberEntry) -> Iterator[Record]:
         address = entry.address
-        # Ages are relative to the timer or message that is being handled.
+        # Compute the age as of the timer or message currently being handled.
         age = max(0.0, self._state.now - entry.since)
         is_client = CLIENT in entry.labels
         if entry.state is MemberState.DEAD:
@@ -190,7 +190,7 @@ class StateExchange:
     def _merge(
         self, records: Sequence[Record], sender: GossipSender, node_id: NodeId, now: float
     ) -> None:
-        """Apply the records from a peer's table, verifying any deaths that are news to us."""
+        """Apply the records from a peer's table, verifying newly reported deaths by probing."""
         disputed: list[DeadUpdate] = []
         for received in filter(self._updates.is_authentic, records):
             record = self._updates.clamp_leap(received, sender, now)
@@ -213,11 +213,11 @@ class StateExchange:
     def _notify_accused(
         self, disputed: list[DeadUpdate], node_id: NodeId, now: float
     ) -> list[DeadUpdate]:
-        """If several members are accused, notify them so that they can refute.
+        """If several members are reported dead, notify them so that they can refute the report.
 
         Returns:
-            The records to verify now: a lone accusation, or those whose members have had time to
-            refute.
+            The records to verify now: either the only disputed record, or the records of members
+            that have already had time to refute.
         """
         due: list[DeadUpdate] = []
         has_notified = False

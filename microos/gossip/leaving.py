@@ -15,7 +15,7 @@ from microos.gossip.prober import Prober
 from microos.gossip.state import GossipState
 
 LEFT_NOTIFIED_MAX = 8
-"""How many members that have already left are notified too, without waiting for their acks."""
+"""Maximum number of departed members to notify as well, without waiting for their acks."""
 
 
 class GracefulLeave:
@@ -25,16 +25,16 @@ class GracefulLeave:
         self._state = state
         self._prober = prober
         self._pings: dict[int, BootId] | None = None
-        """The target of each announcing ping by sequence number, or None unless we are leaving."""
+        """Maps each leave ping's sequence number to its target. None unless we are leaving."""
         self._acks: dict[BootId, None] = {}
         self._needed = 0
         self._until = inf
 
     def start(self, now: float) -> None:
-        """Announce the departure to up to three live members, and to some that have left.
+        """Announce the departure to up to three live members, and to some departed members.
 
-        The latter matters when the whole cluster shuts down, because they may still be waiting for
-        our ack.
+        When the whole cluster shuts down, members that have just announced their own departure may
+        still be waiting for our ack.
         """
         peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}
@@ -82,7 +82,7 @@ class GracefulLeave:
         self._announce(peers, now)
 
     def on_ack(self, seq: int, boot: BootId) -> None:
-        """Count an ack if it responds to a ping that carried the announcement."""
+        """Count an ack if it is for a ping that carried the leave announcement."""
         if self._pings is None or self._pings.get(seq) != boot:
             return
         self._acks[boot] = None

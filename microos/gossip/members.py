@@ -25,30 +25,34 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.digest import TableDigest, member_hash
 
 MEMBERS_MAX = 8192
-"""Maximum number of members and tombstones. Beyond it, new members are ignored."""
+"""Maximum size of the member table, including tombstones. Further members are ignored."""
 
 SAVED_MAX = 2048
-"""Maximum number of members in the member file. The longest-known ones take priority."""
+"""Maximum number of members in the member file. The earliest discovered take priority."""
 
 INCARNATION_MAX = 1 << 42
-"""Incarnations start at Unix time in milliseconds, so only a faulty node exceeds this value (the
-year 2109).
+"""The highest plausible incarnation.
+
+Incarnations start at the Unix time in milliseconds, so only a faulty node exceeds this value before
+the year 2109.
 """
 
 VERSION_MAX = 1 << 32
-"""Only a faulty node produces user state versions above this value."""
+"""The highest plausible user state version. Only a faulty node exceeds it."""
 
 INCREASE_MAX = 1 << 20
-"""The most that a correct node adds at a time to a number above these maximums. A larger increase
-is called a leap.
+"""The largest plausible increase of an incarnation or version that exceeds its maximum.
+
+Larger increases, called leaps, are rate-limited.
 """
 
 CLIENT = "client"
 """The label that marks a client node."""
 
 OBSERVER = "observer"
-"""The label that marks a node that never joins the Raft group (`raft.observer`). It is a label
-rather than a user state so that it arrives with the member's first announcement.
+"""The label that marks a node that never joins the Raft group (`raft.observer`).
+
+It is a label rather than a user state so that it arrives with the member's first announcement.
 """
 
 
@@ -81,7 +85,7 @@ class LocalMember(msgspec.Struct, frozen=True):
     address: Address
     """The address that the node advertises for both UDP and TCP."""
     labels: dict[str, str]
-    """At most `limits.LABEL_LENGTH` bytes when encoded."""
+    """The node's labels, which must encode to at most `limits.LABEL_LENGTH` bytes."""
 
 
 class GossipMember(msgspec.Struct, frozen=True):
@@ -96,7 +100,7 @@ class GossipMember(msgspec.Struct, frozen=True):
     node_id: NodeId
     """The node's unique ID, which survives a restart if the node has a data directory."""
     boot: BootId
-    """The boot ID, or 0 if we only know that the member died or left."""
+    """The boot ID, or 0 if this node learned of the member only after it had died or left."""
     name: str
     """The node's human-readable name."""
     address: Address
@@ -108,7 +112,7 @@ class GossipMember(msgspec.Struct, frozen=True):
     labels: dict[str, str]
     """The labels from the node's settings."""
     record: bytes
-    """The latest complete record, which remains in place while a newer one is being fetched."""
+    """The member's latest complete record, which is kept until a newer one is fully fetched."""
     record_hash: int
     """The xxh64 of `record`, or 0 if it is empty."""
     states: tuple[tuple[int, bytes], ...]
@@ -127,10 +131,10 @@ class GossipMember(msgspec.Struct, frozen=True):
 
 
 def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
-    """Filter out the departed members that need no attention.
+    """Return the members to display, omitting irrelevant dead or departed ones.
 
-    Those are clients, and members whose name has been taken over by a newer one, as happens when a
-    process restarts without its data directory.
+    A dead or departed member is omitted if it is a client node or if a newer member has taken over
+    its name, as happens when a process restarts without its data directory.
     """
     newest: dict[str, GossipMember] = {}
     for member in members:
@@ -160,12 +164,12 @@ class SavedMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberFile(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of the member file, which outlives the process."""
+    """The contents of the member file, which persists membership state across restarts."""
 
     reserved: Incarnation
     """An upper bound on every incarnation that this node has ever used."""
     members: tuple[SavedMember, ...] = ()
-    """The other members, including dead ones, to join through if no seed responds."""
+    """The other members, including dead ones, which serve as a fallback if no seed responds."""
 
 
 class MemberEntry(msgspec.Struct, eq=False):
@@ -180,7 +184,7 @@ class MemberEntry(msgspec.Struct, eq=False):
     state: MemberState
     since: float
     content_incarnation: int
-    """The incarnation that announced the content, at most `incarnation`, or -1 if none has."""
+    """Incarnation of the last `AliveUpdate` applied, or -1 if none. Never exceeds `incarnation`."""
     announced_hash: int = 0
     """Hash of the latest announced record, or 0 if the member has none."""
     announced_size: int = 0
@@ -199,9 +203,9 @@ class MemberEntry(msgspec.Struct, eq=False):
     notified_at: float = float("-inf")
     """When this node last sent the member a `DeadNotice`."""
     leapt_at: float = float("-inf")
-    """When a third party last increased one of the member's numbers by a leap."""
+    """When another node last reported an implausibly large incarnation or version increase."""
     heard_at: float = float("-inf")
-    """When this node last received a message from the member, or else first learned of it."""
+    """When the member's last message arrived, or when it was discovered if none has."""
     digest_hash: int = 0
     """The member's contribution to the digest, or 0 if it is excluded."""
     view: GossipMember | None = None
@@ -217,7 +221,7 @@ class MemberEntry(msgspec.Struct, eq=False):
 
 
 class GossipTable:
-    """All members, including this node, with an up-to-date ring and digest."""
+    """The member table, including this node, with its probe ring and anti-entropy digest."""
 
     def __init__(self) -> None:
         self.entries: dict[NodeId, MemberEntry] = {}
@@ -355,7 +359,7 @@ class GossipTable:
         return [self.ring[(start - k) % len(self.ring)][1] for k in range(1, count + 1)]
 
     def check(self) -> None:
-        """Assert that ring, digest, counts and index match the entries. Cost: O(n log n)."""
+        """Assert that all derived data is consistent with the entries. Cost: O(n log n)."""
         fresh = TableDigest()
         for entry in self.entries.values():
             assert entry.content_incarnation <= entry.incarnation
@@ -384,8 +388,9 @@ def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
 
 
 def _digest_hash(entry: MemberEntry) -> int:
-    # Suspicions are left out of the digest because their timers are local. For tombstones, only the
-    # incarnation and state are hashed, since their content isn't worth repairing.
+    # Suspicions are excluded from the digest because each node times them out independently. For
+    # tombstones, only the incarnation and state are hashed, since their other fields aren't worth
+    # repairing.
     if entry.expiring:
         return 0
     if not entry.is_live:

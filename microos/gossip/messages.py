@@ -29,7 +29,7 @@ PAGE_BYTES = limits.FRAME_SMALL - 4 * limits.KIB
 """Maximum bytes of records per link message. Larger frames would delay Raft traffic."""
 
 STATE_KINDS = 64
-"""Number of kinds of user state per member."""
+"""Maximum number of distinct user state kinds per member."""
 
 PAGE_RECORDS = 8192
 """Maximum number of records per message. In practice, `PAGE_BYTES` is reached first."""
@@ -38,13 +38,13 @@ U8 = Annotated[int, Meta(ge=0, le=255)]
 U16 = Annotated[int, Meta(ge=0, le=65_535)]
 U32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 U64 = Annotated[int, Meta(ge=0)]
-"""MessagePack has no larger integers, so no upper bound is needed."""
+"""Needs no upper bound, because MessagePack integers are limited to 64 bits."""
 
 Signature = Annotated[bytes, Meta(max_length=64)]
 """A member's signature on its own announcement; see `state.AnnouncementSigner`."""
 
 Counter = Annotated[Incarnation, Meta(ge=0, le=2**62)]
-"""Far below 2^64, so that a refutation can always use a higher incarnation."""
+"""The bound is far below 2^64, so that a refutation can always use a higher incarnation."""
 
 Node = Annotated[NodeId, Meta(min_length=1, max_length=32)]
 Boot = Annotated[BootId, Meta(ge=0)]
@@ -75,7 +75,7 @@ class NackReason(IntEnum):
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Asks whether the process `target` is alive."""
+    """A probe that checks whether the process with boot ID `target` is alive."""
 
     seq: U64
     target: Boot
@@ -84,13 +84,13 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     score: U8
     """The sender's health score."""
     cluster: U32
-    """The low bits of the cluster ID's hash, or 0 if the sender doesn't know its cluster yet."""
+    """The low 32 bits of the cluster ID's hash, or 0 if the sender has no cluster ID yet."""
     digest: U64
     count: U32
 
 
 class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Acknowledges a `Ping`. A relay forwards the target's ack as its own."""
+    """Acknowledges a `Ping`. In an indirect probe, the relay acks on behalf of the target."""
 
     seq: U64
     incarnation: Counter
@@ -119,7 +119,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """A member's announcement about itself."""
+    """Announces that a member is alive, along with its address and metadata."""
 
     node_id: Node
     boot: Annotated[BootId, Meta(ge=1)]
@@ -132,7 +132,7 @@ class AliveUpdate(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Hash of the member's record, or 0 if it has none."""
     record_size: Annotated[int, Meta(ge=0, le=limits.RECORD_MAX)]
     inline_record: Annotated[bytes, Meta(max_length=limits.BRIEF_MAX)]
-    """The record itself if it is small enough to inline, or else empty."""
+    """The member record if it is small enough to inline, and empty otherwise."""
     signature: Signature = b""
 
     @property
@@ -150,7 +150,7 @@ class SuspectUpdate(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fals
 
 
 class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Declares a suspect dead."""
+    """Declares that a suspected member is dead."""
 
     node_id: Node
     incarnation: Counter
@@ -158,14 +158,14 @@ class DeadUpdate(msgspec.Struct, frozen=True, array_like=True, tag=7):
     evidence: EvidenceKind
     age: Age
     name: Name = ""
-    """State exchanges include the name and address, so that any node can ping the member."""
+    """Table exchanges include the name and address, so that any node can try to reconnect."""
     host: Host = ""
     port: U16 = 0
     is_client: bool = False
 
 
 class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Announces that a member has left, or that `by` has removed a dead member."""
+    """Announces that a member has left, or that node `by` has removed a dead member."""
 
     node_id: Node
     incarnation: Counter
@@ -178,9 +178,9 @@ class LeftUpdate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """A small value that a higher layer attaches to a member.
+    """A small piece of metadata that a higher layer attaches to a member.
 
-    The highest version wins, and versions restart with each process.
+    The highest version wins. Version numbers are reset when the member restarts.
     """
 
     boot: Boot
@@ -191,14 +191,14 @@ class UserState(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class DeadNotice(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Notifies a member that it is listed as dead or left, so that it can refute."""
+    """Notifies a member that it is listed as dead or left, giving it a chance to refute."""
 
     incarnation: Counter
     state: Annotated[int, Meta(ge=2, le=3)]
 
 
 class DigestMessage(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The digest of the sender's table, which accompanies gossip shortly after a change."""
+    """The digest of the sender's member table, piggybacked on gossip shortly after a change."""
 
     digest: U64
     count: U32
@@ -211,7 +211,7 @@ Records = Annotated[list[Record], Meta(max_length=PAGE_RECORDS)]
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=32):
-    """A page of the sender's full table. Every page starts with the sender's `AliveUpdate`."""
+    """One page of the sender's member table. Every page starts with the sender's `AliveUpdate`."""
 
     cluster: U32
     join: bool
@@ -247,7 +247,7 @@ class RecordPull(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False)
 
 
 class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
-    """Part of a member record. A `size` of 0 means that the sender doesn't have it."""
+    """One chunk of a member record. A `size` of 0 means that the sender lacks the record."""
 
     node_id: Node
     hash: U64
@@ -257,10 +257,10 @@ class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False)
 
 
 class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
-    """A fallback probe over the link.
+    """A fallback probe that is sent over TCP.
 
-    With a `seq` of 0, it merely opens a link to a monitored member, so that a crash is noticed as
-    soon as the link breaks.
+    If `seq` is 0, the message only serves to open a connection to a monitored member, so that a
+    crash is detected as soon as the connection breaks.
     """
 
     seq: U64
@@ -276,7 +276,7 @@ class JoinRejection(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=Fal
     """Rejects a request to join."""
 
     reason: Annotated[str, Meta(max_length=32)]
-    """`name` if the name is taken, or `other_cluster` if the clusters were bootstrapped apart."""
+    """`name` if the name is taken, or `other_cluster` if the nodes belong to different clusters."""
     host: Host = ""
     """Together with `port`, the address of the member that holds the name."""
     port: U16 = 0
@@ -327,12 +327,12 @@ class DialCompleted(msgspec.Struct, frozen=True):
 
 
 class LinkClosed(msgspec.Struct, frozen=True, gc=False):
-    """The last link to a process has closed."""
+    """The last connection to a peer process has closed."""
 
     node_id: NodeId
     boot: BootId
     clean: bool
-    """Whether the peer said goodbye before closing it."""
+    """Whether the peer closed the connection gracefully."""
 
 
 Result = DialCompleted | LinkClosed

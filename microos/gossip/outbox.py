@@ -44,7 +44,7 @@ class GossipOutbox:
 
     def __init__(self, datagram_size: int) -> None:
         self.room = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG - HEADER_SIZE
-        """Maximum bytes of messages in one packet."""
+        """Maximum total size of the messages in one packet, in bytes."""
         self._messages: dict[Address, list[bytes]] = {}
         self._packets: list[tuple[Address, bytes]] = []
         self._streams: list[tuple[NodeId, LinkMessage]] = []

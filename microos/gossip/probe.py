@@ -1,12 +1,12 @@
 """Probe scheduling and timeouts.
 
-A node sends one direct probe per protocol period, alternating between its first monitored member,
-its second monitored member, and the next member in round-robin order. Every member is thus also
-probed by two fixed nodes, which bounds the time between probes when the shuffled round-robin order
-is unlucky (2.5 T instead of 4.2 T at the 99th percentile).
+A node sends one direct probe per protocol period, cycling through its two successors in the ring
+(its *monitored* members) and the next member in shuffled round-robin order. Every member is thus
+also probed by two fixed nodes, which bounds the time between probes even for an unlucky shuffle
+(2.5 T instead of 4.2 T at the 99th percentile).
 
     Ping ──── t·(score+1) ────▶ PingReq to 3, TCP fallback ──────▶ verdict
-      └──────────────── clamp(2t, T/2, T)·(score+1) ─────────────────┘
+         └──────────────── clamp(2t, T/2, T)·(score+1) ─────────────────┘
 
     T: probe interval, t: ack timeout
 
@@ -26,11 +26,11 @@ from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
 SAMPLES_MIN = 3
-"""With fewer RTT samples than this, the maximum timeout is used."""
+"""Minimum number of RTT samples for an adaptive timeout. Until then, the maximum is used."""
 
 
 class RoundTrips:
-    """Recent round-trip times to one process."""
+    """Recent round-trip times to one peer process."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=SAMPLES_MAX)
@@ -60,7 +60,7 @@ def ack_timeout(high: float | None, lag: float, settings: GossipSettings) -> flo
 
 
 def verdict_after(wait: float, settings: GossipSettings) -> float:
-    """Return the unscaled seconds from ping to verdict, given the ack timeout `wait`."""
+    """Return the total probe timeout for the ack timeout `wait`, before health scaling."""
     interval = settings.probe_interval
     return min(max(2.0 * wait, interval / 2.0), interval)
 
@@ -70,7 +70,7 @@ class ProbePurpose(IntEnum):
 
     PERIODIC = 0
     VERIFY = 1
-    """Another node has accused the target, and this node is one of its verifiers."""
+    """Another node suspects the target, and this node is responsible for verifying that."""
     URGENT = 2
     """A lost link or a refused connection suggests that the target is dead."""
     CONFIRM = 3
@@ -78,7 +78,7 @@ class ProbePurpose(IntEnum):
 
 
 class PendingProbe(msgspec.Struct):
-    """A probe that is awaiting its verdict."""
+    """A probe that has neither been acknowledged nor timed out yet."""
 
     seq: int
     node_id: NodeId
@@ -130,7 +130,7 @@ class ProbeSchedule:
             usable: A predicate for whether a member may be probed now.
         """
         slot, self._turn = self._turn, (self._turn + 1) % 3
-        # With up to three members, all peers are monitored, so the rotation alone covers them.
+        # In a cluster of up to three members, every peer is monitored, so round-robin is enough.
         if size > 3 and slot < len(monitored) and usable(monitored[slot]):
             return monitored[slot]
         return self._round_robin(usable)
@@ -143,7 +143,7 @@ class ProbeSchedule:
 
     @property
     def is_over(self) -> bool:
-        """Whether the round is over and needs a `refill`."""
+        """Whether every member has been visited in this round, so that `refill` is needed."""
         return self._position >= len(self._rotation)
 
     def _round_robin(self, usable: Callable[[NodeId], bool]) -> NodeId | None:

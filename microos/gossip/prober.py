@@ -40,7 +40,7 @@ from microos.gossip.probe import (
 from microos.gossip.state import GossipState, put_bounded
 
 UNHEALTHY_SCORE = 4
-"""Members with at least this health score neither relay probes nor verify reported deaths."""
+"""The health score at which a member stops being used as a relay and stops verifying deaths."""
 
 RELAYS_MAX = 256
 
@@ -49,7 +49,7 @@ DIAL_TIMEOUT_MIN = 0.05
 
 
 class FailureHandler(Protocol):
-    """Receives the verdicts from failed probes and refused connections."""
+    """Callbacks for failures detected through probes and refused connections."""
 
     def accuse(
         self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
@@ -59,7 +59,7 @@ class FailureHandler(Protocol):
 
 
 class Prober:
-    """Runs this node's direct probes, indirect probes and investigations."""
+    """Runs this node's direct and indirect probes, and redials peers that may have crashed."""
 
     handler: FailureHandler
 
@@ -69,8 +69,9 @@ class Prober:
         self.probes: dict[int, PendingProbe] = {}
         self.probing: dict[NodeId, int] = {}
         self.pinged: dict[int, tuple[BootId, float]] = {}
-        """(target, send time) by sequence number. Entries outlive their probe, so that late acks
-        still yield round-trip times.
+        """(target, send time) by sequence number.
+
+        Entries outlive their probe, so that late acks still yield round-trip times.
         """
         self.round_trips: dict[BootId, RoundTrips] = {}
         self.relays: dict[int, RelayedProbe] = {}
@@ -80,7 +81,7 @@ class Prober:
         self.monitor_links: list[NodeId] = []
         """Monitored members to which a link was opened."""
         self.dead_pings: dict[int, Address] = {}
-        """The addresses of pings to dead members, by sequence number."""
+        """The destination of each ping sent to a dead member, by sequence number."""
 
     def on_period(self, _: object, now: float) -> None:
         factor = self._state.awareness.effective_score(now) + 1
@@ -106,7 +107,8 @@ class Prober:
         return self.schedule.next(monitored, self._state.table.size, usable)
 
     def _open_monitor_links(self, monitored: list[NodeId]) -> None:
-        # When a monitored process dies, its operating system closes the link, which alerts us.
+        # Keep a connection open to each monitored member. If its process dies, the operating system
+        # closes the connection and we notice immediately.
         for node_id in monitored:
             if node_id not in self.monitor_links:
                 self._state.out.stream(node_id, StreamPing(0))
@@ -199,7 +201,8 @@ class Prober:
         silent = [boot for boot in probe.asked if boot not in probe.nacks]
         self._state.awareness.change(len(silent) if probe.asked else 1)
         for boot in silent:
-            # We may be the partitioned one, in which case this quickly reveals everyone we've lost.
+            # This node may itself be partitioned. Probing the unresponsive relays quickly reveals
+            # which other members are unreachable.
             relay = self._state.table.boots.get(boot)
             if relay is not None and relay.state is MemberState.ALIVE:
                 self.probe(relay, ProbePurpose.VERIFY, now)
@@ -232,7 +235,7 @@ class Prober:
             self._state.set_score(entry, ack.score)
         pinged = self.pinged.get(ack.seq)
         if pinged is not None and pinged[0] == sender.boot:
-            # Late acks count too, so that the timeout adapts to a slow target.
+            # Sample late acks too, so that the timeout adapts to a slow target.
             del self.pinged[ack.seq]
             if sender.boot not in self.round_trips:
                 put_bounded(self.round_trips, sender.boot, RoundTrips())
@@ -289,7 +292,7 @@ class Prober:
         self.relays[seq] = RelayedProbe(request.seq, sender.address, request.target)
         self.ping(seq, Address(request.host, request.port), request.target, now)
         allowed = min(request.allowed / 1000.0, 60.0)
-        # Give up early, because the nack must arrive before the requester's probe expires.
+        # Time out early, because the nack must arrive before the requester's probe expires.
         self._state.timers.set(("relay", seq), now + 0.8 * allowed)
 
     def on_relay(self, seq: int, now: float) -> None:
@@ -337,7 +340,7 @@ class Prober:
         return probe
 
     def start(self, now: float, *, immediately: bool = False) -> None:
-        """Schedule the first period at a random time, so that nodes don't probe in lockstep."""
+        """Start probing after a random delay, so that nodes don't probe in lockstep."""
         wait = (
             0.0
             if immediately
@@ -346,12 +349,12 @@ class Prober:
         self._state.timers.set(("period", ""), now + wait)
 
     def stop(self) -> None:
-        """Stop probing, but finish the indirect probes for other nodes."""
+        """Stop probing, but let indirect probes on behalf of other nodes complete."""
         self._state.timers.cancel(("period", ""))
         self._discard_probes()
 
     def discard_all(self) -> None:
-        """Discard all probes and relays, whose timeouts are meaningless after a stall."""
+        """Discard all direct and indirect probes, whose timeouts are invalid after a stall."""
         self._discard_probes()
         for seq in list(self.relays):
             self._end_relay(seq)
@@ -381,7 +384,7 @@ class Prober:
     ) -> None:
         """Probe a member immediately, and also dial it unless `dial` is false.
 
-        The member is accused after `needed` refused connections.
+        The member is marked as suspect once `needed` connection attempts have been refused.
         """
         if not entry.is_live or entry is self._state.me or self._state.has_left:
             return
@@ -437,7 +440,7 @@ class Prober:
             self._state.timers.cancel(("evidence_dial", node_id))
 
     def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
-        """Verify an accusation if this node is one of the member's nearest predecessors."""
+        """Verify a suspicion if this node is one of the suspect's nearest ring predecessors."""
         if self._state.has_left:
             return
         near = self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)

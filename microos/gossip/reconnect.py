@@ -2,8 +2,8 @@
 
 While no live member is known at a seed address, the node dials it: immediately, then with
 exponential backoff from 0.2 s to 1 s for a minute, and every `reconnect_interval` from then on.
-This covers seeds that start at the same time, seeds that return at the same address, and a cluster
-that has lost all of its seeds.
+This handles seeds that start at the same time, seeds that restart at the same address, and a
+cluster that has lost all of its seeds.
 
 Once per interval, each node pings a dead member with probability dead / alive, so every dead
 member receives about one ping per interval regardless of the cluster size. Without these pings, a
@@ -22,24 +22,24 @@ from microos._base.types import Address, NodeId, RandomSource
 
 SEEDS_MAX = 256
 SEED_SPACING = 0.05
-"""Seconds by which the first dials to different seeds are staggered."""
+"""Delay between the initial connection attempts to different seeds, in seconds."""
 
 FIRST_DELAY = 0.2
 EAGER_DELAY_MAX = 1.0
 EAGER_TIME = 60.0
-"""Seconds for which an unresponsive seed is retried with short delays."""
+"""How long an unresponsive seed is retried at short intervals, in seconds."""
 
 JITTER = (0.8, 1.2)
 LONG_DEAD = 3600.0
 LONG_DEAD_INTERVAL = 60.0
-"""Minimum average seconds between a node's pings to members dead for over `LONG_DEAD`."""
+"""Minimum average interval between pings to members dead for over `LONG_DEAD`, in seconds."""
 
 
 class Seed(msgspec.Struct):
-    """Retry state for an address through which the node tries to join."""
+    """Retry state for a seed address."""
 
     vacant_since: float
-    """The time since which no live member has been known at the address."""
+    """When the address was added as a seed, or when the member there last died or left."""
     retries: int = 0
 
     def reset(self, now: float) -> None:
@@ -60,11 +60,11 @@ class JoinOutcome(msgspec.Struct, frozen=True):
     """The result of the last attempt to join through an address."""
 
     outcome: str
-    """An outcome as in `DialCompleted`, or `rejected:` followed by a `JoinRejection` reason."""
+    """A `DialCompleted` outcome, or `rejected:` followed by a `JoinRejection` reason."""
     node_id: NodeId | None = None
     """The node that responded."""
     holder: Address | None = None
-    """If the reason is `name`, the address of the member that already has that name."""
+    """If the join was rejected for a name conflict, the address of the conflicting member."""
 
     @property
     def is_rejection(self) -> bool:
@@ -84,7 +84,7 @@ def reconnect_probability(dead: int, alive: int) -> float:
 def full_sync_stretch(count: int) -> int:
     """Return the factor by which to scale the push/pull interval for `count` members.
 
-    The interval grows with the table, which keeps each node's bandwidth constant above 32 members.
-    Digests detect divergence much sooner anyway.
+    Above 32 members, the interval grows with the member table so that each node's bandwidth usage
+    remains constant. Digest comparison detects divergence much sooner than push/pull anyway.
     """
     return max(1, ceil(count / 32))

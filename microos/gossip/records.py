@@ -1,9 +1,10 @@
-"""Fetches member records that are too large for a packet, by hash, over a link.
+"""Fetches member records that are too large to fit in a UDP packet.
 
 An `AliveUpdate` carries the hash and size of the member's record. A node that lacks the record
-requests it from whoever forwarded the update, and falls back to the record's owner only if that
-fails, so the owner doesn't have to serve the whole cluster. Only one part is in flight at a time.
-The previous record stays in use until the new one is complete and its hash has been verified.
+requests it over TCP from the peer that forwarded the update, and falls back to the record's owner
+only if that fails, so the owner doesn't have to serve the whole cluster. Only one chunk is in
+flight at a time. The previous record remains in use until the new one is complete and its hash has
+been verified.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from microos.gossip.messages import (
 from microos.gossip.state import AnnouncementSigner, GossipState
 
 PULL_SPREAD = 0.05
-"""Maximum random delay before a pull starts, in seconds."""
+"""Maximum random delay before a record is fetched, in seconds."""
 
 
 def record_hash(body: bytes, signer: AnnouncementSigner | None = None) -> int:
-    """Return a record's hash, or 0 for the empty record, which is never pulled.
+    """Return a record's hash, or 0 for an empty record, which is never fetched.
 
     Args:
         signer: If given, a cryptographic hash is used, because signatures cover only the hash and
@@ -48,10 +49,10 @@ class PendingPull(msgspec.Struct):
     """The node to send the next request to."""
     body: bytearray = msgspec.field(default_factory=bytearray)
     has_started: bool = False
-    """False while the pull is waiting for memory to become available."""
+    """False while the transfer is waiting for room in the memory budget."""
 
     def add(self, offset: int, part: bytes) -> bool:
-        """Append a part if it is the one we requested, and return whether it was."""
+        """Append `part` if it is the next expected chunk, and return whether it was accepted."""
         if not part or offset != len(self.body) or offset + len(part) > self.size:
             return False
         self.body += part
@@ -63,7 +64,7 @@ class PendingPull(msgspec.Struct):
 
 
 class RecordFetcher:
-    """Runs the pending pulls, at most one per member, and serves those of other nodes."""
+    """Fetches member records, one transfer per member at a time, and serves them to peers."""
 
     def __init__(self, state: GossipState) -> None:
         self._state = state
@@ -71,7 +72,7 @@ class RecordFetcher:
         self._reserved = 0
         """Total size of the records whose transfer has started."""
         self._next_drop = -inf
-        """When the records of departed members may next be evicted."""
+        """The earliest time at which records of departed members may be evicted again."""
 
     @property
     def is_busy(self) -> bool:
@@ -104,14 +105,14 @@ class RecordFetcher:
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
     def _has_room(self, size: int, now: float) -> bool:
-        """Return whether another record fits in the memory budget.
+        """Return whether a record of `size` bytes fits in the memory budget.
 
-        If it doesn't, evict the records of departed members, which are fetched again if they
-        return.
+        If the budget is exhausted, the records of departed members are evicted first. They are
+        fetched again if those members rejoin.
 
         Cost:
-            O(1), with a rate-limited O(members) eviction, because thousands of forged members may
-            be waiting for room.
+            O(1), plus an O(members) eviction. Evictions are rate-limited because thousands of
+            forged members may be waiting for room.
         """
         table = self._state.table
         room = limits.RECORDS_TOTAL - size - self._reserved
@@ -149,7 +150,7 @@ class RecordFetcher:
         if pull is None or not pull.has_started or pull.hash != part.hash:
             return
         if part.size == 0:
-            # The owner lacks a record only if it has replaced it, so a new update is on its way.
+            # If the owner itself lacks the record, it has replaced it and a new update will follow.
             soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
             self._state.timers.set(("pull", part.node_id), now + soon)
             return

@@ -77,7 +77,7 @@ class Rejoiner:
         self._state.dial_to_join(address, now)
 
     def on_dial_former(self, _: object, now: float) -> None:
-        """Dial members from the previous run for as long as this node knows no other member."""
+        """Dial members saved in the previous run, until another live member is discovered."""
         former_members = self._state.former_members
         if self._state.table.size > 1 or not former_members:
             return
@@ -87,7 +87,7 @@ class Rejoiner:
         self._state.timers.set(("dial_former", ""), now + interval)
 
     def on_ping_dead(self, _: object, now: float) -> None:
-        """Ping a random dead member, because it may only have been partitioned."""
+        """Ping a random dead member, in case it was only cut off by a network partition."""
         interval = self._state.settings.reconnect_interval
         self._state.timers.set(
             ("ping_dead", ""), now + jittered(interval, JITTER, self._state.random)

@@ -52,22 +52,22 @@ from microos.settings import GossipSettings
 Announcement = TypeVar("Announcement", AliveUpdate, UserState)
 
 INCARNATIONS_RESERVED = 1024
-"""How many incarnations the member file reserves ahead, so that refuting needs no disk write."""
+"""Number of incarnations reserved in advance, so that a refutation needs no disk write."""
 
 PERSIST_INTERVAL = 10.0
-"""Minimum seconds between writes of the member file that are caused by membership changes."""
+"""Minimum interval between member file writes triggered by membership changes, in seconds."""
 
 DIGEST_TIME = 2.0
-"""Seconds after a change during which every gossip tick carries the digest."""
+"""How long the digest is piggybacked on gossip after the member table changes, in seconds."""
 
 PACKETS_MAX = 8
-"""Maximum packets per target in one flush or tick. Anything more waits for the next."""
+"""Maximum packets per target in one gossip round. Remaining updates wait for the next round."""
 
 BOUNDED_MAX = 1024
-"""Maximum size of a dict that `put_bounded` fills."""
+"""Maximum number of entries in a dict that is filled through `put_bounded`."""
 
 HEALTH_SCORES = 8
-"""The number of local health scores in Lifeguard, counting from 0."""
+"""The number of distinct Lifeguard health scores, which start at 0."""
 
 
 class AnnouncementSigner(Protocol):
@@ -81,13 +81,16 @@ class AnnouncementSigner(Protocol):
 
 
 def signed_part(update: AliveUpdate | UserState) -> bytes:
-    """Return the bytes that an announcement's signature covers, with only the record's hash."""
+    """Return the bytes that an announcement's signature covers.
+
+    The member record is covered only through its hash.
+    """
     bare = replace(update, signature=b"")
     return encode(replace(bare, inline_record=b"") if isinstance(bare, AliveUpdate) else bare)
 
 
 class GossipState:
-    """The state of a gossip core, with the operations that its parts share."""
+    """The state and helper methods shared by all components of the gossip core."""
 
     def __init__(
         self,
@@ -122,7 +125,7 @@ class GossipState:
         self.table.add(self.me)
         self.cluster = 0
         self.cluster_from: NodeId | None = None
-        """The member whose cluster ID we have adopted until we learn our own."""
+        """The member whose cluster ID we have provisionally adopted, if any."""
         self.timers = TimerHeap()
         self.queue = BroadcastQueue()
         self.out = GossipOutbox(settings.datagram_size)
@@ -138,7 +141,7 @@ class GossipState:
         self.joining: dict[Address, None] = {}
         """Addresses that are being dialed for a push/pull."""
         self.join_outcomes: dict[Address, JoinOutcome] = {}
-        """The outcome of the last such dial to each address."""
+        """The outcome of the last join attempt at each address."""
         self.former_members = tuple(
             known
             for known in (remembered.members if remembered is not None else ())
@@ -156,7 +159,7 @@ class GossipState:
         self.dialing: dict[tuple[Address, str], float] = {}
         self._changed_at = -inf
         self._signed_incarnation = -1
-        """The incarnation that this node's cached signature belongs to."""
+        """The incarnation for which this node's cached signature was computed."""
         self.reserve_incarnations()
 
     @property
@@ -165,15 +168,16 @@ class GossipState:
         return self.me.state is MemberState.LEFT
 
     def may_accuse(self, now: float) -> bool:
-        """Return whether this node may accuse others, which it can't after leaving or a stall."""
+        """Return whether this node may suspect peers. False if it has left or just stalled."""
         return now >= self.settle_until and not self.has_left
 
     def same_cluster(self, boot: BootId, hash: int) -> bool:
-        """Return whether `boot` belongs to this cluster, assuming so if either ID is unknown."""
+        """Return True if `boot` is in this cluster, or if either cluster ID is unknown."""
         if self.cluster_from is not None and hash not in (0, self.cluster):
             source = self.table.entries.get(self.cluster_from)
             if source is not None and source.boot == boot:
-                # Our source had the cluster ID only secondhand, and has since corrected it.
+                # The member whose cluster ID we adopted had only adopted it too, and now reports a
+                # different one.
                 self.cluster, self.cluster_from = 0, None
         if not hash or not self.cluster or hash == self.cluster:
             self.foreign.pop(boot, None)
@@ -219,9 +223,9 @@ class GossipState:
         )
 
     def accusation(self, entry: MemberEntry) -> SuspectUpdate:
-        """Return an accusation against a suspect, on behalf of the accuser with the lowest ID.
+        """Return a `SuspectUpdate` for a suspect, attributed to the accuser with the lowest ID.
 
-        Accusers whose connection was refused take precedence.
+        Accusers that reported a refused connection take precedence.
         """
         suspicion = self.suspicions[entry.node_id]
         kind = EvidenceKind.REFUSED if suspicion.refused else EvidenceKind.SILENCE
@@ -252,10 +256,12 @@ class GossipState:
     def _flush(self, now: float, *, tick: bool) -> None:
         targets = self.pick(self.settings.gossip_fanout, lambda entry: True)
         if not targets:
-            # There is no one to gossip to, and a joining node gets the whole table by push/pull.
+            # There are no peers to gossip to, and any node that joins later receives the whole
+            # member table by push/pull.
             self.queue.clear()
             return
-        # A tick tries to send every item once, while an eager flush stops at those already sent.
+        # A periodic tick tries to send every queued item once, whereas an eager flush stops when no
+        # unsent items remain.
         for number in range(min(PACKETS_MAX, 1 + self.queue.size // self.out.room)):
             if not tick and not self.queue.has_fresh:
                 break
@@ -287,7 +293,7 @@ class GossipState:
         """Return up to `count` random live peers that satisfy `usable`."""
         ring = self.table.ring
         if len(ring) <= 4 * count + 4:
-            # In a small cluster, random draws would miss usable members (memberlist#350).
+            # In a small cluster, random sampling often misses usable members (memberlist#350).
             found = [e for e in self.table.live_entries() if e is not self.me and usable(e)]
             return self.random.sample(found, min(count, len(found)))
         picked: dict[NodeId, MemberEntry] = {}
@@ -318,7 +324,7 @@ class GossipState:
         self.out.dial(DialRequest(address, node_id, timeout))
 
     def dial_to_join(self, address: Address, now: float) -> None:
-        """Dial `address` to exchange tables with the node there."""
+        """Dial `address` to exchange member tables with the node listening there."""
         if address != self.me.address:
             put_bounded(self.joining, address, None)
             self.dial(address, None, self.settings.exchange_timeout, "join", now)
@@ -353,7 +359,7 @@ class GossipState:
         """Schedule a write of the member file.
 
         The first write that lists other members isn't delayed, because a node that restarts without
-        seeds needs it to find its cluster.
+        seeds relies on that list to find its cluster.
         """
         wait = PERSIST_INTERVAL if self.has_saved_others else 0.0
         if self.timers.due_at(("persist", "")) is None:
@@ -370,7 +376,7 @@ class GossipState:
             for e in self.table.entries.values()
             if e is not self.me and e.state is not MemberState.LEFT and e.address.host
         )
-        # Until we have met another member, keep those from the previous run.
+        # Until another member has been discovered, preserve the list from the previous run.
         members = known[:SAVED_MAX] or self.former_members
         self.has_saved_others = bool(members)
         self.out.persist = MemberFile(Incarnation(self.reserved), members)

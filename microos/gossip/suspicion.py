@@ -43,7 +43,7 @@ def min_timeout(count: int, settings: GossipSettings) -> float:
 
 
 def expected_confirmations(count: int) -> int:
-    """Return how many confirmations minimize the timeout, or 0 if the cluster is too small."""
+    """Return the confirmations needed to reach the minimum timeout, or 0 in a small cluster."""
     return CONFIRMATIONS if count - 2 >= CONFIRMATIONS else 0
 
 
@@ -71,7 +71,7 @@ class Suspicion(msgspec.Struct):
     """Tracks a suspect from the first accusation until it refutes or is declared dead."""
 
     incarnation: Incarnation
-    """The accused incarnation. A refutation must have a higher one."""
+    """The incarnation under suspicion. A refutation must carry a higher incarnation."""
 
     since: float
     """When the first accusation arrived."""
@@ -93,17 +93,17 @@ class Suspicion(msgspec.Struct):
     refused_wait: float = 0.2
 
     responded: bool = False
-    """Whether the suspect has responded to us, which overrides any refused connections."""
+    """Whether the suspect has responded to this node, which overrides any refused connections."""
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Add an accuser, and return whether the accusation is worth gossiping."""
+        """Record an accuser, and return whether its accusation should be rebroadcast."""
         if accuser in self.accusers or self.confirmations == self.expected:
             return False
         self.accusers.add(accuser)
         return True
 
     def add_refused(self, accuser: NodeId, now: float) -> bool:
-        """Add a refused connection, and return whether the accusation is worth gossiping."""
+        """Record a refused connection, and return whether the report should be rebroadcast."""
         if accuser in self.refused or len(self.refused) == self.refused_needed:
             return False
         self.refused.add(accuser)
@@ -121,16 +121,16 @@ class Suspicion(msgspec.Struct):
 
     @property
     def proven(self) -> bool:
-        """Whether refused connections alone will prove the death once `refused_wait` has passed."""
+        """Whether enough connections were refused to declare a death after `refused_wait`."""
         return not self.responded and len(self.refused) >= self.refused_needed
 
     @property
     def deadline(self) -> float:
-        """When the member will be declared dead unless it refutes.
+        """When the member will be declared dead unless it refutes the suspicion.
 
-        The timeout is always counted from `since`, so a burst of confirmations or refused
-        connections can move the deadline into the past. An ack cancels the effect of refused
-        connections.
+        The timeout is always measured from `since`, so a burst of confirmations or refused
+        connections can move the deadline into the past. An ack from the suspect cancels the effect
+        of refused connections.
         """
         wait = timeout(
             self.confirmations, expected=self.expected, base=self.base, ceiling=self.ceiling

@@ -10,7 +10,7 @@ from heapq import heapify, heappop, heappush
 from math import inf
 
 Key = tuple[str, object]
-"""The kind of timer, and the node, address or number that it is for."""
+"""A timer key: the kind of timer and its subject (a node ID, address or sequence number)."""
 
 
 class TimerHeap:

@@ -50,10 +50,10 @@ from microos.gossip.suspicion import (
 )
 
 TOMBSTONES_MIN = 256
-"""The number of tombstones that even the smallest cluster may keep."""
+"""Lower bound on the tombstone limit, which otherwise scales with the cluster size."""
 
 REMINDERS = 8
-"""Maximum number of suspects that are reminded of their accusation per probe interval."""
+"""Maximum number of accusations that are resent to their suspects per probe interval."""
 
 
 class UpdateHandler:
@@ -82,8 +82,9 @@ class UpdateHandler:
     def is_authentic(self, update: DatagramMessage) -> bool:
         """Return whether an update is authentic, verifying the signature of a new announcement.
 
-        Accusations aren't signed, because a live member simply refutes them. Stale announcements
-        have no effect and are skipped, so each signature is verified only once.
+        Accusations aren't signed, because a live member can simply refute them. Stale announcements
+        have no effect, so their signatures aren't checked, and each signature is verified only
+        once.
         """
         signer, table = self._state.signer, self._state.table
         if signer is None or not isinstance(update, AliveUpdate | UserState):
@@ -102,10 +103,10 @@ class UpdateHandler:
         return True
 
     def clamp_leap(self, update: Record, sender: GossipSender, now: float) -> Record:
-        """Clamp an update's incarnation or version so that its subject can still exceed it.
+        """Clamp an update's incarnation or version so that the member can still supersede it.
 
-        Leaps are followed in steps. One absurd number therefore can't lock out a live member, and
-        tables that are several steps apart still converge.
+        Implausibly large increases are applied in bounded steps. A single bogus value therefore
+        can't lock out a live member, while tables that are several steps apart still converge.
         """
         if isinstance(update, UserState):
             if update.version <= VERSION_MAX:
@@ -143,7 +144,8 @@ class UpdateHandler:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
-            # A forged member with our boot ID. Only we can tell, and our own record is at stake.
+            # This update is forged, because it claims our boot ID for another member. Only this
+            # node can detect that, so declare the forged member dead to protect our own entry.
             self.on_dead_or_left(
                 DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
                 None,
@@ -165,7 +167,7 @@ class UpdateHandler:
             if entry is None:
                 return
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
-            # A newer accusation overtook this update, but its content is still new.
+            # A newer accusation arrived before this update, but its metadata must still be applied.
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
             if not entry.is_live:
@@ -199,7 +201,7 @@ class UpdateHandler:
             and (was is MemberState.DEAD or old_boot != entry.boot)
             and self._state.repairs.start(now)
         ):
-            # The member may have lost its table, or either side may have missed updates.
+            # The member may have lost its member table, or either side may have missed updates.
             self._state.send_buckets(entry.node_id)
         if sender is not None and sender.boot == update.boot and sender.address == update.address:
             # The member sent this from its own address, so no other member can be listening there.
@@ -231,7 +233,7 @@ class UpdateHandler:
     def _apply_content(
         self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float
     ) -> bool:
-        """Store a member's content, and return whether its name, labels or record changed."""
+        """Store a member's metadata, and return whether its name, labels or record changed."""
         if update.boot != entry.boot:
             # Evidence against the old process does not count against the new one.
             if (seq := self._prober.probing.get(entry.node_id)) is not None:
@@ -261,8 +263,9 @@ class UpdateHandler:
             if update.incarnation > self._state.me.incarnation:
                 self._state.raise_incarnation(update.incarnation + 1, now)
             return
-        # This comes from our previous process or from one with a copied identity. Only the latter
-        # will claim the ID a second time.
+        # This update comes either from a previous run of this node or from another process with a
+        # copy of its identity. Only a process that is still running will claim the ID a second
+        # time.
         if update.boot in self._duplicates:
             self._state.out.emit(diagnostics.IdentityConflict(update.boot, update.address))
             # The handshake decides which of the two processes must exit.
@@ -314,7 +317,7 @@ class UpdateHandler:
         if by != self._state.me.node_id:
             self._prober.verify(entry, kind, now)
             return
-        # We are the accuser, so notify the suspect first and then its verifiers.
+        # We raised this suspicion, so notify the suspect first and then the nodes that verify it.
         self._state.out.send(entry.address, update)
         if self._state.timers.due_at(("remind", "")) is None:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
@@ -329,7 +332,8 @@ class UpdateHandler:
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
     ) -> Suspicion:
         if not entry.is_live:
-            # The suspected incarnation is newer than the dead one, so the member must have revived.
+            # The suspicion is for a newer incarnation than the tombstone, so the member has
+            # rejoined.
             self._revive(entry)
         count = self._state.table.size + (not entry.is_live)
         base = min_timeout(count, self._state.settings)
@@ -348,7 +352,7 @@ class UpdateHandler:
         return suspicion
 
     def on_remind(self, _: object, now: float) -> None:
-        """Repeat some accusations, which their suspects may have missed if we were partitioned."""
+        """Resend some accusations, in case the suspects missed them during a partition."""
         if self._state.has_left:
             return
         me = self._state.me.node_id
@@ -402,25 +406,26 @@ class UpdateHandler:
             self._state.broadcast(("member", update.node_id), update, now)
 
     def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
-        """Treat a death reported by others as a mere suspicion."""
+        """Downgrade a death reported by other nodes to a suspicion."""
         entry = self._state.table.entries[update.node_id]
         for accuser in accusers:
             if accuser != entry.node_id:
                 self.accuse(entry, update.incarnation, accuser, EvidenceKind.SILENCE, now)
 
     def _is_doubtful(self, update: DeadUpdate, now: float) -> bool:
-        """Return whether a live member's accusers may themselves have been partitioned.
+        """Return whether a death report may come from the other side of a network partition.
 
-        A member that times out is a suspect for several seconds before it is declared dead. By
-        then, every node has heard of the suspicion except those on the other side of a partition.
+        A member that times out is under suspicion for several seconds before it is declared dead.
+        That is long enough for the suspicion to reach every node that isn't partitioned from the
+        accusers.
         """
         entry = self._state.table.entries.get(update.node_id)
         if entry is None or not entry.is_live or update.evidence is EvidenceKind.REFUSED:
             return False
         if not update.accusers:
-            return False  # The member was forged; see `on_alive`.
+            return False  # The member's announcement was forged; see `on_alive`.
         if not self._state.may_accuse(now):
-            return False  # After a stall, everything that we missed arrives in one burst.
+            return False  # After a stall, all missed updates arrive in one burst.
         suspicion = self._state.suspicions.get(update.node_id)
         return suspicion is None or now - suspicion.since < suspicion.base / 2
 
@@ -491,8 +496,8 @@ class UpdateHandler:
         self.on_forget(oldest.node_id, 0.0)
 
     def on_expiring(self, node_id: NodeId, now: float) -> None:
-        # A tombstone leaves the digest long before it leaves the table, so that digests still match
-        # although nodes reap it at slightly different times.
+        # Exclude the tombstone from the digest long before deleting it, so that digests still match
+        # even though nodes delete it at slightly different times.
         entry = self._state.table.entries[node_id]
         entry.expiring = True
         self._state.table.changed(entry)
@@ -512,7 +517,8 @@ class UpdateHandler:
         if update.version <= version:
             return
         if entry is self._state.me:
-            # Only we set our own states, so this one is forged. Overwrite it everywhere.
+            # Only this node may set its own user states, so the update is forged. Supersede it with
+            # a higher version.
             update = self._state.signed(replace(update, version=update.version + 1, body=body))
         entry.states[update.kind] = (update.version, update.body, update.signature)
         self._state.table.changed(entry)
@@ -534,7 +540,7 @@ class UpdateHandler:
             return
         if incarnation >= self._state.me.incarnation:
             self._state.raise_incarnation(incarnation + 1, now)
-            # Rate-limit the penalty, because a faulty member can accuse us over and over.
+            # Rate-limit the health penalty, because a faulty member can accuse us repeatedly.
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)
@@ -554,12 +560,13 @@ def _clamp_number(
 ) -> int:
     """Return the incarnation or version with which to apply an update.
 
-    After one leap, further leaps are treated as stale for `LEAP_INTERVAL`. Otherwise a flood of
-    them could exhaust a member's numbers or keep two tables apart for a long time.
+    After one implausibly large increase, further ones are treated as stale for `LEAP_INTERVAL`.
+    Otherwise, a flood of them could exhaust a member's number range or keep two member tables from
+    converging for a long time.
 
     Args:
-        known: The current number.
-        most: The highest number that a correct node uses, and the largest step beyond it.
+        known: The current incarnation or version.
+        maximum: The highest value that a correct node uses, which is also the largest allowed step.
         entry: The member, if it is known.
         always: Whether to skip the rate limit because the member itself sent the update.
     """

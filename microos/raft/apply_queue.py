@@ -20,9 +20,10 @@ class ApplyQueue:
         """Create a queue with no entries in flight.
 
         Args:
-            log: The member's log.
+            log: The member's Raft log.
             applied: Index of the last entry that the state machines have applied.
-            bytes_max: Limit on the bytes in flight. An entry that exceeds it is applied alone.
+            bytes_max: Maximum total size of the entries in flight. An entry that exceeds this limit
+                is applied on its own.
         """
         self._log = log
         self._bytes_max = bytes_max
@@ -32,7 +33,7 @@ class ApplyQueue:
         """Index of the last entry submitted to the state machines."""
 
     def has_next(self, commit: Index) -> bool:
-        """Return whether entries are waiting to be applied, even if they are held back for now."""
+        """Return whether any entries are waiting to be applied, regardless of the byte limit."""
         return min(commit, self._log.stable) > self.submitted
 
     def take_batch(self, commit: Index) -> tuple[RaftEntry, ...]:
@@ -59,7 +60,7 @@ class ApplyQueue:
             self._bytes -= sum(map(entry_size, self._log.slice(low, index)))
 
     def replaced(self) -> None:
-        """Reset the byte count, because a snapshot from the leader has replaced the log."""
+        """Reset the in-flight byte count after a snapshot from the leader replaces the log."""
         self._bytes = 0
 
     def restored(self, index: Index) -> None:

@@ -5,29 +5,29 @@ that applies wins:
 
 1. A leader that is leaving or no longer eligible transfers leadership, as does a leader that can't
    reach a member which gossip reports as alive.
-2. Live nodes outside the group become learners until `log_replicas` nodes hold the log. The rest
-   are observers, which stream state from a log holder. If nearly all log holders are shutting down,
-   observers become learners too.
+2. Live nodes outside the Raft group are added as learners until there are `log_replicas` log
+   replicas. The rest are observers, which stream state from a replica. If nearly all replicas are
+   shutting down, observers are promoted to learners even beyond that limit.
 3. Learners that have left or been dead for `dead_after` are removed, as are surplus learners.
 4. Voters that have left are replaced or removed immediately, even if only one voter remains. Voters
    that have been dead for `dead_after` are replaced by caught-up learners. Without a replacement, a
-   dead voter stays unless removing it improves the failure tolerance (two dead out of five), so
-   deaths alone never shrink three voters to one.
+   dead voter is retained unless removing it improves fault tolerance (two dead out of five), so
+   failures alone never shrink a group of three voters to one.
 5. Learners are promoted until there are 1, 3 or 5 voters, depending on the cluster size.
 6. Surplus voters are demoted to learners after nodes have left.
-7. A voter is swapped for a better learner.
+7. A voter is swapped for a more suitable learner.
 
 Rules 5 to 7 apply only after a stabilization period. Each rule yields a single joint change, which
 is proposed only if a majority of the resulting voters is live and caught up, so that the group can
 always commit the next change.
 
-A stopped node is expected to return with its data and keeps its vote, like a node that is briefly
-dead. It is replaced only if the other voters don't form a quorum without it.
+A stopped node is expected to restart with its data, so it remains a voter, as it would during a
+brief outage. It is replaced only if the other voters can't form a quorum without it.
 
-Nodes with a data directory are preferred as voters, because the others lose their vote and their
-log when their process exits. Once such a node is a voter, only such nodes are eligible. Ties go
-to nodes that aren't shutting down, then to those in a different region, zone and host, and finally
-to the longest uptime.
+Nodes with a data directory are preferred as voters, because in-memory nodes lose their vote and
+their log when their process exits. As soon as one voter has a data directory, in-memory nodes are
+no longer eligible. Ties are broken in favor of nodes that aren't shutting down, then nodes in a
+different region, zone and host from the other voters, and finally the longest uptime.
 
 Source: Ongaro, dissertation, §4.2.1 (catching up), §4.4; HashiCorp's raft-autopilot for
 dead server cleanup and the stabilization time.
@@ -49,10 +49,13 @@ LAG_MAX = 1000
 """A node counts as caught up if it is at most this many entries behind the commit index."""
 
 LEARNERS_PER_CHANGE = 64
-"""Maximum number of learners that one change adds or removes."""
+"""Maximum number of learners added or removed in a single configuration change."""
 
 STAYING_HOLDERS_MIN = 3
-"""Observers are promoted, even beyond `log_replicas`, if fewer log holders would remain."""
+"""Minimum number of Raft log replicas that aren't shutting down.
+
+Observers are promoted to learners to maintain this minimum, even if that exceeds `log_replicas`.
+"""
 
 STABILIZATION_RATIO = 1 / 3
 """Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""
@@ -62,7 +65,7 @@ class MemberHealth(msgspec.Struct, frozen=True):
     """A node's state according to gossip."""
 
     state: Literal["alive", "suspect", "dead", "stopped", "left"]
-    """`stopped` and `left` also apply to a node that is still shutting down."""
+    """A node may be reported as `stopped` or `left` before it has finished shutting down."""
     since: float
     """When the node entered this state, in seconds on the leader's clock."""
     durable: bool | None = True
@@ -75,9 +78,9 @@ class MemberHealth(msgspec.Struct, frozen=True):
     cluster_version: int = CLUSTER_VERSION
     """The highest cluster version that the node supports."""
     linked: bool = True
-    """Whether the leader has a link to the node."""
+    """Whether the leader is connected to the node."""
     draining: bool = False
-    """Whether the node is shutting down. It participates until it is `stopped` or has `left`."""
+    """Whether the node is shutting down. It participates in Raft until it has stopped or left."""
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):
@@ -92,31 +95,31 @@ class ReplicationStatus(msgspec.Struct, frozen=True):
 
 
 class AutopilotInput(msgspec.Struct, frozen=True):
-    """Everything that `next_action` bases its decision on."""
+    """The leader's view of the cluster, from which `next_action` chooses the next change."""
 
     now: float
     """The current time, in seconds on the leader's clock."""
     me: NodeId
     """The leader's node ID."""
     configuration: Configuration
-    """The applied configuration."""
+    """The most recently applied Raft configuration."""
     members: Mapping[NodeId, MemberHealth]
-    """The gossip state of each node, which may omit the leader."""
+    """The gossip state of each node. The leader itself may be omitted."""
     progress: Mapping[NodeId, ReplicationStatus]
-    """The replication status of each voter and learner, which may omit the leader."""
+    """The replication status of each voter and learner. The leader itself may be omitted."""
     commit: Index
     own_term_committed: bool
     """Whether an entry of the leader's own term is committed."""
     pending: bool
     """Whether a configuration change or a leadership transfer is in progress."""
     healthy_since: float
-    """The time since which this leader has continuously heard from a quorum."""
+    """The start of the period during which the leader has been in contact with a quorum."""
     dead_after: float
-    """Seconds that a node must be both dead in gossip and silent to the leader to be replaced."""
+    """Seconds that a node must be both dead in gossip and unresponsive before it is replaced."""
     desired: int = 0
     """The desired number of voters (1, 3 or 5), or 0 to derive it from the cluster size."""
     log_replicas: int = 64
-    """How many nodes hold the log, voters included."""
+    """The desired number of Raft log replicas, including the voters."""
     durable_only: bool = False
     """Whether only nodes with a data directory may vote. Set by `next_action`."""
 
@@ -164,7 +167,7 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
             not _is_eligible(view, node_id),
             regions.get(node_id) != regions.get(view.me),
             -view.progress[node_id].match,
-            node_id < view.me,  # Otherwise two isolated leaders would take turns forever.
+            node_id < view.me,  # Stops two isolated leaders from alternating forever.
             node_id,
         )
 
@@ -174,8 +177,8 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
 def _is_isolated(view: AutopilotInput) -> bool:
     """Return whether the leader is partitioned from a live member.
 
-    Another voter may be able to reach that member. If none can, leadership rotates, but no more
-    often than every `dead_after` seconds.
+    Another voter may be able to reach that member. If no voter can, leadership rotates among the
+    voters, at most once every `dead_after` seconds.
     """
 
     def is_unreachable(node_id: NodeId) -> bool:
@@ -183,7 +186,7 @@ def _is_isolated(view: AutopilotInput) -> bool:
         if node_id == view.me or member is None or member.state != "alive" or member.linked:
             return False
         silent_since = view.healthy_since if progress is None else progress.last_contact
-        # Allow a member that has just returned some time to reconnect.
+        # Give a member that has just rejoined some time to reconnect.
         unlinked = view.now - max(member.since, silent_since)
         return unlinked >= view.dead_after * STABILIZATION_RATIO
 
@@ -206,7 +209,7 @@ def common_cluster_version(
 def log_holders(
     configuration: Configuration, members: Mapping[NodeId, MemberHealth]
 ) -> list[NodeId]:
-    """Return the group members that still have their log or may come back with it."""
+    """Return the members whose replica of the Raft log still exists or may be recovered."""
 
     def is_lost(member: MemberHealth) -> bool:
         return member.state == "left" or (member.state == "dead" and member.durable is False)
@@ -215,7 +218,7 @@ def log_holders(
 
 
 def _learners(view: AutopilotInput) -> ConfigurationChange | None:
-    """Return the next change to the learners, if one is needed."""
+    """Return the configuration change that adds or removes learners, if one is needed."""
     configuration = view.configuration
     known = dict.fromkeys(configuration.members())
     holding = [
@@ -225,7 +228,8 @@ def _learners(view: AutopilotInput) -> ConfigurationChange | None:
     outside = [n for n, m in view.members.items() if m.state == "alive" and n not in known]
     room = max(0, view.log_replicas - (len(holding) - len(learners)))
     chosen = dict.fromkeys(_best_learners(view, learners, outside, room))
-    # Stopping nodes still count toward the limit, so the log could otherwise have nowhere to go.
+    # Nodes that are shutting down still count toward `log_replicas`. Add replacements beyond that
+    # limit, so that the Raft log survives even if all of its replicas shut down at once.
     staying = [node_id for node_id in holding if not _is_stopping(view, node_id)]
     lacking = min(STAYING_HOLDERS_MIN, view.log_replicas) - len(staying)
     if lacking >= 0:
@@ -276,7 +280,7 @@ def _best_learners(
 
 
 def _voters(view: AutopilotInput) -> ConfigurationChange | None:
-    """Return the next change to the voters, if one is needed."""
+    """Return the configuration change that adds or removes voters, if one is needed."""
     before = view.configuration.voters
     is_stable = view.now - view.healthy_since >= view.dead_after * STABILIZATION_RATIO
     voting = _replace_decommissioned(view)
@@ -304,9 +308,9 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
             spare, *_ = (*_best_spares(view, others, 1), node_id)
             voting = [spare if n == node_id else n for n in voting]
     dead = [node_id for node_id in dead if node_id in voting]
-    # Dead voters without a replacement are removed only if that improves the failure tolerance.
-    # Because 4 and 5 voters need the same quorum, that means removing one from an even number of
-    # voters, or two from an odd number.
+    # Dead voters without a replacement are removed only if that improves fault tolerance. Because
+    # groups of 4 and 5 voters need the same quorum, that means removing one voter from an
+    # even-sized group, or two from an odd-sized group.
     while len(dead) >= (drop := 1 + len(voting) % 2):
         voting = [node_id for node_id in voting if node_id not in dead[:drop]]
         dead = dead[drop:]
@@ -314,7 +318,7 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
 
 
 def _add_voters(view: AutopilotInput) -> list[NodeId]:
-    """Return the voters, topped up to the target size with stable learners."""
+    """Return the voters after promoting enough stable learners to reach the target size."""
     voting = list(view.configuration.voters)
     spares = _best_spares(view, voting, 5, long_lived=True)
     size = voters_for(max(1, min(_target_size(view), len(voting) + len(spares))), view.desired)
@@ -322,7 +326,7 @@ def _add_voters(view: AutopilotInput) -> list[NodeId]:
 
 
 def _swap_voter(view: AutopilotInput) -> list[NodeId]:
-    """Return the voters with at most one of them swapped for a better learner."""
+    """Return the voters with at most one of them swapped for a more suitable learner."""
     voting = list(view.configuration.voters)
     # The leader is swapped only if it is the sole voter; otherwise it has to transfer leadership
     # first.
@@ -335,9 +339,9 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
 
 
 def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
-    """Return `voting` without its least useful surplus voters. The leader is never dropped."""
+    """Return `voting` without its least suitable surplus voters, always keeping the leader."""
     dead = sum(_is_decommissioned(view, node) for node in voting)
-    # Count the dead voters that were kept, because a death must not reduce the target size.
+    # Include dead voters in the count, because a failure must not reduce the target size.
     excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.desired)
     order = sorted((node for node in voting if node != view.me), reverse=True)
     order.sort(
@@ -356,7 +360,7 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:
-    """Return the change that makes `voting` the voters, or None if it would lose the quorum."""
+    """Return the change to the voter set `voting`, or None if it's a no-op or loses the quorum."""
     before = view.configuration.voters
     after = tuple(sorted(voting))
     if after == before or 2 * sum(_is_healthy(view, node_id) for node_id in after) <= len(after):
@@ -373,7 +377,7 @@ def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChan
 
 
 def _is_caught_up(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node is responsive and current enough to count toward a quorum."""
+    """Return whether the node is responsive and up to date enough to count toward a quorum."""
     if node_id == view.me:
         return True
     progress = view.progress.get(node_id)
@@ -383,7 +387,7 @@ def _is_caught_up(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_healthy(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node is fit to serve as a voter."""
+    """Return whether the node is healthy enough to serve as a voter."""
     member = view.members.get(node_id)
     if member is None:
         return node_id == view.me
@@ -409,7 +413,7 @@ def _is_stopping(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node has left, or has been down and silent for `dead_after`."""
+    """Return whether the node has left, or has been down and unresponsive for `dead_after`."""
     if node_id == view.me or _has_left(view, node_id):
         return _has_left(view, node_id)
     member = view.members.get(node_id)
@@ -423,13 +427,13 @@ def _is_decommissioned(view: AutopilotInput, node_id: NodeId) -> bool:
 
 
 def _is_eligible(view: AutopilotInput, node_id: NodeId) -> bool:
-    """Return whether the node may vote, assuming that it is durable until it says otherwise."""
+    """Return whether the node may vote. Nodes are assumed durable until they report otherwise."""
     member = view.members.get(node_id)
     return not view.durable_only or member is None or member.durable is not False
 
 
 def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) -> tuple[int, ...]:
-    """Score the drawbacks of adding this node to `voting`. Lower is better."""
+    """Return the penalties for adding this node to the voter set `voting`. Lower is better."""
     member = view.members.get(node_id)
     others = [view.members[other] for other in voting if other in view.members]
     if member is None:
@@ -446,7 +450,7 @@ def _penalties(view: AutopilotInput, node_id: NodeId, voting: Iterable[NodeId]) 
 def _best_spares(
     view: AutopilotInput, voting: Iterable[NodeId], count: int, *, long_lived: bool = False
 ) -> list[NodeId]:
-    """Return the learners that would be the best additions to `voting`, best first.
+    """Return the learners that are most suitable for promotion to `voting`, best first.
 
     Args:
         count: Maximum number of learners to return.
@@ -483,7 +487,7 @@ def _best_spares(
 
 
 def _count_eligible(view: AutopilotInput) -> int:
-    """Return the number of nodes that may vote, including those that are only briefly down."""
+    """Return the number of nodes eligible to vote, including those that are briefly down."""
     live = [n for n, m in view.members.items() if m.state in ("alive", "suspect")]
     known = dict.fromkeys((*live, *view.configuration.members(), view.me))
     return sum(
@@ -492,5 +496,5 @@ def _count_eligible(view: AutopilotInput) -> int:
 
 
 def _target_size(view: AutopilotInput) -> int:
-    """Return the number of voters that the group should have."""
+    """Return the target number of voters for the Raft group."""
     return voters_for(max(1, _count_eligible(view)), view.desired)

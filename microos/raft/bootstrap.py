@@ -47,10 +47,10 @@ from microos.raft.entry import Configuration, SnapshotMark
 from microos.settings import RaftSettings
 
 RANK_DELAY = 2.0
-"""Seconds that each live acceptor waits beyond the one before it in the list."""
+"""Delay between the proposals of consecutive live acceptors in the seed list, in seconds."""
 
 ROUND_TIMEOUT = 1.0
-"""Seconds between rounds, whoever proposed them, before jitter of up to 100% is added."""
+"""Minimum interval between Paxos rounds, in seconds. Up to 100% of jitter is added."""
 
 _Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -59,15 +59,15 @@ _Voters = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=5)]
 
 
 class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
-    """The value that a bootstrap chooses."""
+    """The identity and initial voters of a new cluster, as agreed on during bootstrap."""
 
     id: _Id
-    """A random ID that stays the same across epochs."""
+    """A random cluster ID, which is preserved across epochs."""
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
     voters: _Voters = ()
-    """The 1, 3 or 5 initial voters, sorted. Empty if only the ID is known."""
+    """The 1, 3 or 5 initial voters, sorted. Empty if only the cluster ID is known."""
     seed_digest: int = 0
-    """Digest of the acceptors that chose the value; 0 if there was no vote."""
+    """Digest of the acceptor list that chose this value, or 0 if no Paxos round was held."""
 
     def mark(self) -> SnapshotMark:
         """Return the position of the snapshot that each initial voter's log starts from."""
@@ -89,7 +89,7 @@ class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
     """The acceptor state that must survive a restart until the bootstrap completes."""
 
     acceptors: _Acceptors
-    """The acceptor list that the ballots belong to."""
+    """The acceptor list for which these ballots are valid."""
     promised: PaxosBallot = _NONE
     accepted: PaxosBallot = _NONE
     value: InitialCluster | None = None
@@ -126,7 +126,7 @@ class BootstrapAccepted(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class BootstrapReject(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Reports that the acceptor has promised a higher ballot."""
+    """Rejects a proposal because the acceptor has already promised a higher ballot."""
 
     ballot: PaxosBallot
     seed_digest: int
@@ -134,7 +134,7 @@ class BootstrapReject(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class BootstrapChosen(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Announces the cluster."""
+    """Announces the cluster that a majority of the acceptors has chosen."""
 
     cluster: InitialCluster
 
@@ -165,7 +165,7 @@ class BootstrapRoundLost(msgspec.Struct, frozen=True):
 
 
 class AcceptorsDiffer(msgspec.Struct, frozen=True):
-    """Another node has a different seed list, so the two can't bootstrap a cluster together."""
+    """Another node has a different seed list, so it can't bootstrap a cluster with this node."""
 
     sender: Address
     theirs: tuple[Address, ...]
@@ -173,14 +173,14 @@ class AcceptorsDiffer(msgspec.Struct, frozen=True):
 
 
 class AcceptorsChanged(msgspec.Struct, frozen=True):
-    """This node accepted a value under a different seed list, so it no longer participates."""
+    """The seed list changed after this node accepted a value, so it no longer acts as acceptor."""
 
     before: tuple[Address, ...]
     now: tuple[Address, ...]
 
 
 class BootstrapEnded(msgspec.Struct, frozen=True):
-    """The cluster is known. `chosen_here` is true if this node was the successful proposer."""
+    """Bootstrap has completed. `chosen_here` is true if this node was the successful proposer."""
 
     cluster: InitialCluster
     chosen_here: bool
@@ -193,12 +193,12 @@ class BootstrapEffects(msgspec.Struct):
     """State that must be durable before any message is sent."""
     messages: list[tuple[Address, BootstrapMessage]] = []
     bootstrapped: InitialCluster | None = None
-    """The resulting cluster, reported once. It has no voters if only its ID is known."""
+    """The resulting cluster, reported once. `voters` is empty if only the cluster ID is known."""
     diagnostics: list[object] = []
 
 
 class _PaxosRound(msgspec.Struct):
-    """The round that this node is currently proposing."""
+    """The state of the Paxos round in which this node is the proposer."""
 
     ballot: PaxosBallot
     deadline: float
@@ -256,7 +256,7 @@ class Bootstrap:
         self._reachable: dict[Address, NodeId] = {}
         self._eligible: tuple[NodeId, ...] = ()
         self._majority_since = inf
-        """When a majority of the acceptors became reachable, or infinity if it isn't."""
+        """When a majority of the acceptors became reachable, or infinity if there is none."""
         self._next_leap = self._not_before = now
         self._round: _PaxosRound | None = None
         self._cluster: InitialCluster | None = None
@@ -282,8 +282,8 @@ class Bootstrap:
         """Update the reachable acceptors and the eligible voters. Cost: O(acceptors).
 
         Args:
-            by_acceptor: The live node at each acceptor address, which may omit this node.
-            eligible: The live nodes that may become voters. Empty means only this node.
+            by_acceptor: The live node at each acceptor address. This node may be omitted.
+            eligible: The live nodes that may become voters. If empty, only this node is eligible.
             now: The node's clock, in seconds.
         """
         self._reachable = {
@@ -300,7 +300,11 @@ class Bootstrap:
             self._majority_since = now
 
     def cluster_discovered(self, cluster: InitialCluster, now: float) -> None:
-        """Adopt a cluster found by gossip, including its voters if this node accepted it."""
+        """Adopt a cluster discovered through gossip.
+
+        If this node has already accepted a proposal for that cluster, the proposal's voters are
+        adopted too.
+        """
         accepted = self._state.value
         self._finish(
             accepted if accepted is not None and accepted.id == cluster.id else cluster,
@@ -310,7 +314,7 @@ class Bootstrap:
     # Input and output.
 
     def receive(self, message: BootstrapMessage, sender: Address, now: float) -> None:
-        """Process a message from the node at `sender`, ignoring it if it is invalid."""
+        """Process a message from the node at `sender`. Invalid messages are ignored."""
         if isinstance(message, BootstrapChosen):
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
@@ -321,7 +325,8 @@ class Bootstrap:
             return
         ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
         if is_leap(ballot.counter, self._highest.counter):
-            # Follow large jumps one step per second, so that a flood can't exhaust the ballots.
+            # Rate-limit large ballot increases to one step per second, so that a flood of bogus
+            # messages can't exhaust the ballot numbers.
             if now >= self._next_leap:
                 self._next_leap = now + LEAP_INTERVAL
                 self._highest = PaxosBallot(self._highest.counter + LEAP)
@@ -337,7 +342,7 @@ class Bootstrap:
                 self._rejected(message, now)
 
     def wake(self, now: float) -> None:
-        """Abandon a round that has timed out, and start a new one if it is due."""
+        """Abandon the current round if it has timed out, and start a new round if one is due."""
         if self._round is not None and now >= self._round.deadline:
             self._abandon_round(now)
         if now >= self.deadline:
@@ -382,8 +387,8 @@ class Bootstrap:
             state = self._state
             self._send(sender, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
         elif ballot == self._state.accepted and message.value != self._state.value:
-            # A proposer that lost its disk may reuse a ballot. Forcing it to a higher one makes it
-            # learn the accepted value.
+            # A proposer that lost its disk may reuse a ballot. Rejecting the ballot forces it to
+            # retry with a higher one, and so to learn the accepted value.
             self._send(sender, BootstrapReject(ballot, self._digest, ballot))
         elif _is_valid(message.value):
             self._accept(ballot, message.value)
@@ -407,7 +412,7 @@ class Bootstrap:
     # Proposer.
 
     def _proposal_time(self) -> float:
-        """Return when this acceptor may propose without dueling with those ranked before it."""
+        """Return when this acceptor may propose, giving higher-ranked acceptors a head start."""
         assert self._acceptor is not None
         rank = sum(acceptor < self._acceptor for acceptor in self._reachable)
         return self._majority_since + self._settings.quiet + RANK_DELAY * rank
@@ -435,10 +440,10 @@ class Bootstrap:
         self._start_accept_phase()
 
     def _start_accept_phase(self) -> None:
-        """Start phase 2 once a majority has promised.
+        """Start phase 2 once a majority of the acceptors has promised.
 
-        The proposal is the accepted value with the highest ballot, which may already have been
-        chosen, or a new cluster if there is none.
+        The proposer must propose the accepted value with the highest ballot, because that value may
+        already have been chosen. If no value has been accepted, it proposes a new cluster.
         """
         round = self._round
         assert round is not None
@@ -476,7 +481,7 @@ class Bootstrap:
         )
 
     def _new_cluster(self, round: _PaxosRound) -> InitialCluster:
-        """Return a new cluster of live nodes, preferring those that have just responded.
+        """Return a new cluster to propose, preferring voters that responded in this round.
 
         The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
@@ -546,12 +551,12 @@ class Bootstrap:
 
 
 def single_node_cluster(me: NodeId, cluster_id: bytes) -> InitialCluster:
-    """Return the cluster for a node that bootstraps on its own."""
+    """Return the initial cluster for a node that bootstraps without any peers."""
     return InitialCluster(cluster_id, 1, (me,))
 
 
 def voters_for(nodes: int, desired: int = 0) -> int:
-    """Return how many of `nodes` should vote: 1, 3 or 5.
+    """Return the number of voters (1, 3 or 5) for a cluster of the given size.
 
     Args:
         nodes: The number of live nodes that may vote, at least 1.
@@ -562,6 +567,6 @@ def voters_for(nodes: int, desired: int = 0) -> int:
 
 
 def _is_valid(cluster: InitialCluster) -> bool:
-    """Return whether a bootstrap could have chosen this cluster."""
+    """Return whether the cluster has a valid set of initial voters."""
     voters = cluster.voters
     return len(voters) in (1, 3, 5) and list(voters) == sorted(set(voters)) and all(voters)

@@ -8,8 +8,8 @@ events on every member, however they are batched. That is why an invalid command
 `CommandRejected` instead of raising, and why results never quote a library's error messages.
 
 A snapshot is a list of chunks, each a MessagePack array (machine, version, payload) of at most
-`limits.SNAPSHOT_CHUNK` bytes. A machine's state is the concatenation of its payloads. The chunks
-of machine 0 come first and include the snapshot's log position.
+`limits.SNAPSHOT_CHUNK` bytes. Concatenating a state machine's payloads yields its serialized state.
+The chunks of the system state machine come first and include the snapshot's Raft log position.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -49,16 +49,16 @@ from microos.raft.sessions import (
 )
 
 SYSTEM = 0
-"""Number of the system machine, which holds the sessions, applied index and configuration."""
+"""ID of the system state machine, which stores sessions, the applied index and configuration."""
 
 SYSTEM_VERSION = 1
 
 _PAYLOAD_MAX = limits.SNAPSHOT_CHUNK - 32
-"""Payload bytes per chunk, leaving room for the machine number, version and length prefixes."""
+"""Maximum payload bytes per chunk, leaving room for the chunk's header and length prefixes."""
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """The result of applying one entry on this member."""
+    """The result of applying one Raft log entry on this member."""
 
     index: Index
     session: int = 0
@@ -66,11 +66,11 @@ class ApplyResult(msgspec.Struct, frozen=True):
     result: bytes | None = None
     """The encoded result or `CommandRejected`, or None if the entry isn't a command."""
     events: tuple[tuple[int, object], ...] = ()
-    """(machine number, event) pairs, in the order they occurred."""
+    """(state machine number, event) pairs, in the order the events occurred."""
 
 
 class MachineRestored(msgspec.Struct, frozen=True):
-    """A machine was restored from a snapshot, so its listeners must reread its state."""
+    """A state machine was restored from a snapshot, so its listeners must reload its state."""
 
     index: Index
 
@@ -82,7 +82,7 @@ class _SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _SystemState(msgspec.Struct, frozen=True, array_like=True):
-    """The state of machine 0 in a snapshot."""
+    """The snapshot format of the system state machine."""
 
     index: Index
     time: int
@@ -99,10 +99,11 @@ class CompositeMachine:
     """Applies log entries to all of a member's state machines."""
 
     def __init__(self, epoch: int, machines: Sequence[StateMachine]) -> None:
-        """Start with the state of an empty log.
+        """Create the initial state, before any entries have been applied.
 
         Args:
-            epoch: The cluster epoch, starting at 1. It is part of every ID derived from the log.
+            epoch: The cluster epoch, starting at 1. It is part of every ID derived from a Raft log
+                position.
             machines: The state machines, which must be the same on all members and have distinct
                 positive numbers.
         """
@@ -176,7 +177,7 @@ class CompositeMachine:
     def _without_session(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> bytes:
-        """Apply `OpenSession` or one of the leader's own commands, which need no session."""
+        """Apply a command that needs no session: `OpenSession` or a leader-only command."""
         body = _system_command(command.body) if command.machine == SYSTEM else None
         if not isinstance(
             body, OpenSession | ExpireSessions | CheckpointSession | RaiseClusterVersion
@@ -192,7 +193,11 @@ class CompositeMachine:
         if command.machine == SYSTEM:
             body = _system_command(command.body)
             if body is None:
-                return rejected("RejectedError", "bad_request", "expected a system machine command")
+                return rejected(
+                    "RejectedError",
+                    "bad_request",
+                    "expected a command for the system state machine",
+                )
             return self._system(body, stamp, events)
         machine = self._machines.get(command.machine)
         if machine is None:
@@ -254,7 +259,7 @@ class CompositeMachine:
         """Serialize the current state into chunks. Cost: O(state).
 
         Args:
-            without: Numbers of the machines to omit.
+            without: Numbers of the state machines to omit.
         """
         system = encode(
             _SystemState(
@@ -271,7 +276,7 @@ class CompositeMachine:
         return chunks
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
-        """Serialize only the given machines into chunks."""
+        """Serialize only the given state machines into chunks."""
         machines = [(number, self._machines[number]) for number in numbers]
         return [
             chunk
@@ -280,7 +285,7 @@ class CompositeMachine:
         ]
 
     def replace(self, chunks: Sequence[bytes]) -> None:
-        """Restore the machines contained in `chunks`, leaving the others untouched.
+        """Restore the state machines contained in `chunks`, leaving the others untouched.
 
         Raises:
             RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
@@ -296,11 +301,11 @@ class CompositeMachine:
             raise
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Restore all state from a snapshot, resetting any machine that it doesn't contain.
+        """Restore all state from a snapshot, resetting any state machine that is missing from it.
 
         Raises:
-            RemoteProtocolError: If the chunks are invalid or belong to an unknown machine. The
-                state is unusable afterward.
+            RemoteProtocolError: If the chunks are invalid or belong to an unknown state machine.
+                The state is unusable afterward.
         """
         joined = self._reassemble(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
@@ -313,11 +318,11 @@ class CompositeMachine:
         self.cluster_version = system.cluster_version
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
-        """Check that a snapshot from another node can be restored here. Cost: O(state).
+        """Check that a snapshot from another node can be restored on this node. Cost: O(state).
 
         Raises:
-            RemoteProtocolError: If the snapshot is invalid, contains unknown machines, or doesn't
-                match `mark`.
+            RemoteProtocolError: If the snapshot is invalid, contains unknown state machines, or
+                doesn't match `mark`.
         """
         joined = self._reassemble(chunks)
         system = _decode_system(joined.get(SYSTEM, b""))
@@ -325,13 +330,13 @@ class CompositeMachine:
             raise RemoteProtocolError(
                 f"expected the state at entry {mark.index}, got {system.index}"
             )
-        # A failed `restore` corrupts the state, so do a trial run on fresh instances.
+        # A failed `restore` corrupts the state, so do a dry run on fresh instances.
         SessionTable().restore(system.sessions)
         for number, machine in self._machines.items():
             type(machine)().restore(joined.get(number, b""))
 
     def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
-        """Reassemble each machine's state, keyed by number. Raises the same errors as `restore`."""
+        """Join the chunks of each state machine. Raises the same errors as `restore`."""
         parts: dict[int, list[_SnapshotChunk]] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
@@ -339,20 +344,20 @@ class CompositeMachine:
         for number, found in parts.items():
             if number != SYSTEM and number not in self._machines:
                 raise RemoteProtocolError(
-                    f"expected a snapshot of the machines {list(self._machines)}, got {number}; "
-                    "register the same machines on every node"
+                    f"expected a snapshot of state machines {list(self._machines)}, got {number}; "
+                    "register the same state machines on every node"
                 )
             expected = SYSTEM_VERSION if number == SYSTEM else self._machines[number].version
             versions = {chunk.version for chunk in found}
             if versions != {expected}:
                 raise RemoteProtocolError(
-                    f"expected version {expected} of the snapshot of machine {number}, "
+                    f"expected snapshot version {expected} for state machine {number}, "
                     f"got {sorted(versions)}"
                 )
         return {n: b"".join(chunk.payload for chunk in found) for n, found in parts.items()}
 
     def restored(self) -> tuple[tuple[int, object], ...]:
-        """Return the events to deliver to each machine's listeners after `restore`."""
+        """Return the events to deliver to each state machine's listeners after `restore`."""
         return tuple(
             (number, MachineRestored(self.applied)) for number in (SYSTEM, *self._machines)
         )
@@ -362,7 +367,7 @@ class CompositeMachine:
         return xxh3(b"".join(self.snapshot()))
 
     def check(self) -> None:
-        """Assert all invariants, including those of the machines. Cost: O(state)."""
+        """Assert all invariants, including those of each state machine. Cost: O(state)."""
         assert list(self._machines) == sorted(self._machines)
         self._sessions.check()
         for machine in self._machines.values():

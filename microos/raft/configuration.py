@@ -66,7 +66,7 @@ def apply_change(configuration: Configuration, change: ConfigurationChange) -> C
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """Return the configuration that follows a joint one. Any other is returned unchanged."""
+    """Return the configuration that ends joint consensus. A non-joint one is unchanged."""
     return Configuration(
         voters=configuration.voters,
         learners=tuple(sorted({*configuration.learners, *configuration.learners_next})),
@@ -89,7 +89,7 @@ def _changed(
 
 
 def is_valid(configuration: Configuration) -> bool:
-    """Return whether each part is sorted and no node has two roles."""
+    """Return whether each list of members is sorted and no node has conflicting roles."""
     parts = (
         configuration.voters,
         configuration.outgoing,

@@ -22,7 +22,7 @@ on it:
     pending_writes.py  batches in flight to storage, and the promises that wait for them
     effects.py         the output of a turn
 
-Time comes in as monotonic clock readings and goes out as deadlines, both in seconds. Randomness is
+The driver passes in monotonic clock readings and receives deadlines, both in seconds. Randomness is
 used only for timeouts and for the initial read request number.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). The rules and their order follow
@@ -101,20 +101,24 @@ from microos.settings import RaftSettings
 
 NO_VOTE = NodeId("")
 TERM_MAX = 1 << 32
-"""A term that a cluster without faulty members won't reach in a hundred years."""
+"""An upper bound that terms won't reach in a hundred years unless a member is faulty."""
 
 TERM_LEAP = 1 << 10
-"""Above `TERM_MAX`, the most that a correct peer's term can exceed ours unless we were offline."""
+"""Above `TERM_MAX`, the largest term increase that is accepted without rate limiting."""
 
 LOG_TIME_LEAP = 1 << 52
-"""The largest gap between entries that a follower accepts, in microseconds (about 140 years)."""
+"""Largest timestamp jump that a follower accepts, in microseconds (about 140 years)."""
 
 LATE_WAKE_RATIO = 0.25
-"""A member that wakes later than this fraction of E was itself stalled, so it doesn't campaign."""
+"""How late a timer may fire, as a fraction of the election timeout.
+
+A longer delay means that this member was itself stalled, so it doesn't start an election.
+"""
 
 DISK_STALL_RATIO = 0.5
-"""A write that takes longer than this fraction of E means that the disk is stalled. The member then
-doesn't campaign, and a leader transfers leadership.
+"""How long a write may take, as a fraction of the election timeout, before the disk is stalled.
+
+A member with a stalled disk doesn't start elections, and transfers leadership if it is the leader.
 """
 
 
@@ -137,15 +141,16 @@ class Raft:
 
         Args:
             id: This member's node ID.
-            log: The recovered log, all of which must be durable.
+            log: The recovered Raft log, all of which must be durable.
             hard_state: The recovered hard state. Its commit index is clamped to the end of the log.
             applied: Index of the last entry that the state machines have applied.
-            settings: `heartbeat_interval` must be at most an eighth of `election_timeout_max`.
+            settings: The Raft settings. `heartbeat_interval` must be at most an eighth of
+                `election_timeout_max`.
             random: Source of the randomized timeouts.
             now: This member's monotonic clock, in seconds.
             grant_after: No votes are granted before this time, except in a leadership transfer.
-                After a restart, pass now + E/2, because the member may have just acknowledged a
-                leader.
+                After a restart, pass `now` plus half the election timeout, because the member may
+                have acknowledged a leader just before it restarted.
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
         snapshot = log.mark.index if log.mark is not None else 0
@@ -157,7 +162,7 @@ class Raft:
         """The configured settings, with the election timeout extended if the disks are slow."""
         self._configured_timeout = settings.election_timeout_max
         self._voters_sync_time = 0
-        """The highest fsync latency among the members that last voted for us, in microseconds."""
+        """The highest fsync latency reported in the last election we won, in microseconds."""
         self._now = now
         self._next_leap = now
 
@@ -173,12 +178,12 @@ class Raft:
         self.leader: NodeId | None = None
         """The leader of this term, which may be this member, or None if it is unknown."""
         self.leadership: Leadership | None = None
-        """The leader's state, or None while this member isn't the leader."""
+        """Leader-only state, or None while this member isn't the leader."""
         self._tally: VoteTally | None = None
         self._reads = ReadIndexQueue(random.randrange(1 << 62))
         self._timer = ElectionTimer(settings, random, now, grant_after=grant_after)
         if configurations.voters(self.configuration) == (id,):
-            self._timer.deadline = now  # The sole voter has no one to wait for.
+            self._timer.deadline = now  # A sole voter can campaign immediately.
 
         self._writes = PendingWrites(
             hard_state,
@@ -189,7 +194,10 @@ class Raft:
     # Input and output.
 
     def receive(self, message: Event, sender: NodeId, now: float) -> None:
-        """Process a peer's message, or a driver report with this member's ID as `sender`."""
+        """Process a message from a peer, or an event from the driver.
+
+        For driver events, `sender` is this member's own ID.
+        """
         self._now = max(self._now, now)
         match message:
             case BatchPersisted():
@@ -209,8 +217,8 @@ class Raft:
     def wake(self, now: float) -> None:
         """Handle expired timers.
 
-        Calling this early is harmless. A late call neither starts an election nor counts peers as
-        unresponsive.
+        Calling this early is harmless. If it is called much too late, this member was probably
+        stalled, so it neither starts an election nor marks peers as unresponsive.
         """
         late = now - self.deadline
         self._now = max(self._now, now)
@@ -255,15 +263,16 @@ class Raft:
         effects.committed = self._apply_queue.take_batch(self.commit)
         return effects
 
-    # Requests. Failures are returned as values, never raised.
+    # Requests. These methods report failure through their return value instead of raising.
 
     def propose(self, data: Sequence[bytes], now: float, *, leader_only: bool = False) -> Proposal:
-        """Append encoded commands to the log, or forward them to the leader.
+        """Append encoded commands to the Raft log, or forward them to the leader.
 
         Args:
             data: One or more commands, which are appended as a single batch.
             now: This member's clock, in seconds.
-            leader_only: Drop the commands instead of forwarding them.
+            leader_only: If this member isn't the leader, drop the commands instead of forwarding
+                them.
         """
         assert data
         self._now = max(self._now, now)
@@ -278,10 +287,10 @@ class Raft:
     def change(
         self, change: ConfigurationChange, now: float
     ) -> ProposalAppended | ProposalDropped | ProposalRejected:
-        """Propose a membership change. Only the leader can do so, one change at a time.
+        """Propose a membership change.
 
-        A change to several nodes enters a joint configuration, which the leader leaves
-        automatically.
+        Only the leader accepts changes, and only one at a time. A change that affects several nodes
+        uses joint consensus, and the leader leaves the joint configuration automatically.
         """
         self._now = max(self._now, now)
         if self.leadership is None:
@@ -314,9 +323,9 @@ class Raft:
         self._out.send(self.leader, ReadIndexRequest(self.term, number))
 
     def transfer(self, to: NodeId, now: float) -> None:
-        """Transfer leadership to the voter `to`, giving up after E/2.
+        """Transfer leadership to the voter `to`, giving up after half the election timeout.
 
-        A member that isn't the leader forwards the request.
+        If this member isn't the leader, it forwards the request to the leader.
         """
         self._now = max(self._now, now)
         if self.leadership is not None:
@@ -325,13 +334,16 @@ class Raft:
             self._out.send(self.leader, TransferLeader(self.term, to))
 
     def forget_leader(self, now: float) -> None:
-        """Make a follower forget its leader until the next message, so that it grants pre-votes."""
+        """Forget the current leader, so that this follower grants pre-votes to other members.
+
+        The next message from the leader reverses this.
+        """
         self._now = max(self._now, now)
         if self.role is ElectionRole.FOLLOWER:
             self._set_leader(None)
 
     def campaign(self, now: float) -> None:
-        """Start an election now if this member is allowed to."""
+        """Start an election immediately if this member is eligible."""
         self._now = max(self._now, now)
         if self.role is not ElectionRole.LEADER and self._can_campaign():
             self._start_election()
@@ -341,8 +353,8 @@ class Raft:
 
         Args:
             mark: The snapshot's position, which must not be beyond the applied index.
-            first: The first index to retain, at most `mark.index + 1`. A lower value keeps entries
-                for slow followers.
+            first: The first index to retain, at most `mark.index + 1`. Retaining older entries lets
+                slow followers catch up without a snapshot.
         """
         assert mark.index <= self._apply_queue.applied
         if self.log.compact(mark, first):
@@ -355,11 +367,11 @@ class Raft:
 
     @property
     def election_timeout(self) -> float:
-        """The effective election timeout in seconds, which slow disks may have extended."""
+        """The effective election timeout in seconds, including any extension for slow disks."""
         return self._settings.election_timeout_max
 
     def has_active_leader(self, now: float) -> bool:
-        """Return whether this member is the leader or has heard from it within the last E/2."""
+        """Return whether this member is the leader or has recently heard from the leader."""
         if self.role is ElectionRole.LEADER:
             return True
         return self.leader is not None and self._timer.has_active_leader(now)
@@ -443,7 +455,7 @@ class Raft:
         self._dispatch(message, sender)
 
     def _is_member(self, node_id: NodeId) -> bool:
-        """Return whether the node is a member, or is still being told of its removal."""
+        """Return whether the node is a member, or was removed but is still being replicated to."""
         if self.leadership is not None:
             return node_id in self.leadership.replication.progress
         return node_id in self.configuration.members()
@@ -455,9 +467,11 @@ class Raft:
     def _may_lead(self, node_id: NodeId) -> bool:
         """Return whether the node is a voter or may be needed to commit its own removal.
 
-        If it is the only member with the entry that removes it, no one else can be elected
-        (§4.2.2). Commit indexes are accepted only from such nodes. New voters qualify too, because
-        the configuration that elected them precedes everything they commit.
+        If a removed voter is the only member that has the entry removing it, no other member can
+        win an election (§4.2.2).
+
+        Commit indexes are accepted only from nodes that pass this check. Newly added voters pass it
+        too, because the configuration that added them precedes every entry they commit.
         """
         return self._is_voter(node_id) or any(
             configurations.is_voter(configuration, node_id)
@@ -467,9 +481,9 @@ class Raft:
     def _ignores_term(self, message: Message, sender: NodeId) -> bool:
         """Return whether to ignore a message's higher term because it may be bogus.
 
-        A member that was offline may not know about newer voters, so it follows and votes for
-        unknown nodes, but only while it has no active leader. All other messages must come from a
-        member.
+        A member that was offline may not know about recently added voters, so it accepts leader
+        messages and vote requests from unknown nodes, but only while it has no active leader. All
+        other messages must come from a known member.
         """
         if isinstance(
             message,
@@ -481,9 +495,9 @@ class Raft:
     def _handle_higher_term(self, message: Message, sender: NodeId) -> bool:
         """Adopt a higher term, unless the message belongs to a pre-vote.
 
-        Large jumps are followed one step per second. That way, a flood can neither exhaust the
-        terms nor push one member out of the others' reach, while a member that is far behind still
-        catches up.
+        Large term increases are rate-limited to one step per second. That way, a flood of bogus
+        messages can neither exhaust the term numbers nor push one member's term far beyond the rest
+        of the group, while a member that is far behind still catches up.
 
         Returns:
             False if the message can't be processed yet.
@@ -566,7 +580,7 @@ class Raft:
 
     def _start_election(self) -> None:
         self._set_role(ElectionRole.PRE_CANDIDATE)
-        # Forget the leader, or we would reject other pre-candidates.
+        # Forget the leader, because we would otherwise reject other members' pre-vote requests.
         self._set_leader(None)
         self._emit(diagnostics.BecamePreCandidate(self.term))
         self._tally = VoteTally(Term(self.term + 1), is_pre_vote=True)
@@ -582,7 +596,7 @@ class Raft:
         self._set_leader(None)
         self._emit(diagnostics.BecameCandidate(self.term))
         self._tally = VoteTally(self.term, is_pre_vote=False)
-        # Our own vote counts only once it is durable, and we request no others until then.
+        # Our own vote counts only once it is durable, so hold the vote requests until then.
         self._writes.promise(self.id, VoteResponse(self.term, granted=True))
         request = self._tally.request(self.log, self.commit, force=force)
         for voter in self._other_voters():
@@ -590,8 +604,8 @@ class Raft:
 
     def _become_leader(self) -> None:
         self._set_role(ElectionRole.LEADER)
-        # Start from the committed configuration, so that members removed by a later one are told of
-        # their removal.
+        # Start from the committed configuration, so that members removed by an uncommitted
+        # configuration still learn of their removal.
         committed, *_ = self.log.configurations(self.commit)
         self.leadership = Leadership(
             self.id,
@@ -627,10 +641,10 @@ class Raft:
             self._emit(diagnostics.LeaderChanged(leader, self.term))
 
     def _accept_leader(self, sender: NodeId) -> bool:
-        """Record contact with the leader of this term.
+        """Record contact with the leader of the current term.
 
         Returns:
-            False if this member is the leader, or is in contact with a different one.
+            False if this member is itself the leader, or is following a different active leader.
         """
         if self.role is ElectionRole.LEADER:
             return False
@@ -702,7 +716,7 @@ class Raft:
         ]
 
     def _commit_if_matching(self, commit: Index, term: Term, sender: NodeId) -> None:
-        """Adopt another voter's commit index if our entry at that index matches.
+        """Adopt another voter's commit index if our entry at that index has the same term.
 
         This is how a removed member learns that its removal is committed, and stops campaigning.
         """
@@ -726,7 +740,7 @@ class Raft:
         self._adopt_configuration()
         commit = self.commit
         if not response.reject and self._may_lead(sender):
-            # Entries beyond this append haven't been matched and may still be truncated.
+            # Entries beyond this append may conflict with the leader's, so don't commit them.
             self._commit_to(min(message.commit, response.index))
         # An append that only advanced the commit index needs no response.
         if message.entries or response.reject or self.commit == commit:
@@ -804,7 +818,10 @@ class Raft:
     # Reads.
 
     def _start_read_round(self) -> None:
-        """Start a heartbeat round for this turn's reads, once our term has a committed entry."""
+        """Start a heartbeat round to confirm the pending reads.
+
+        The round is deferred until an entry from the current term has been committed.
+        """
         leadership = self.leadership
         assert leadership is not None
         if not self._reads.waiting or self.log.term(self.commit) != self.term:
@@ -880,7 +897,7 @@ class Raft:
                 self.log.persisted(batch.last, batch.last_term)
         for node_id, message in self._writes.released(token):
             if message.term < self.term:
-                pass  # The vote or acknowledgement may be stale.
+                pass  # The term has changed, so this vote or acknowledgement may be stale.
             elif node_id != self.id:
                 self._out.send(node_id, message)
             else:
@@ -915,11 +932,12 @@ class Raft:
         return math.inf
 
     def _check_stall(self) -> None:
-        """Report a stalled disk, and give up leadership if we have it.
+        """Report a stalled disk, and give up leadership if this member is the leader.
 
-        Heartbeats don't touch the disk, so a leader that can no longer commit would otherwise stay
-        in office (hashicorp/raft#503). It first attempts a transfer, and steps down once the stall
-        has lasted twice the threshold. A sole voter remains leader because no one could replace it.
+        Heartbeats don't touch the disk, so a leader that can no longer commit would otherwise
+        remain leader indefinitely (hashicorp/raft#503). The leader first attempts a leadership
+        transfer, and steps down once the stall has lasted twice the threshold. A sole voter remains
+        leader because no other member could replace it.
         """
         if not self._writes.is_stalled(self._now):
             return

@@ -1,7 +1,7 @@
 """Diagnostic events emitted by the Raft core.
 
-They are part of a turn's effects and feed the log, the metrics, the simulator's trace and the
-tests. No decision ever depends on them.
+They are returned with each turn's effects and are used for logging, metrics, simulation traces and
+tests. They never influence the core's behavior.
 """
 
 from typing import TypeAlias
@@ -19,7 +19,7 @@ class BecameFollower(msgspec.Struct, frozen=True):
 
 class BecamePreCandidate(msgspec.Struct, frozen=True):
     term: Term
-    """The member's current term, not the one it is campaigning for."""
+    """The member's current term, which is one less than the term it is campaigning for."""
 
 
 class BecameCandidate(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class VoteGranted(msgspec.Struct, frozen=True):
 class CommitAdvanced(msgspec.Struct, frozen=True):
     index: Index
     term: Term
-    """The member's term, not the entry's."""
+    """The member's current term, which may differ from the term of the committed entry."""
 
 
 class LogTruncated(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ class FollowerProbeStarted(msgspec.Struct, frozen=True):
 
 
 class SnapshotStarted(msgspec.Struct, frozen=True):
-    """A follower needs a snapshot."""
+    """The leader started sending a snapshot to a follower."""
 
     node_id: NodeId
     index: Index
@@ -90,13 +90,13 @@ class SnapshotRestored(msgspec.Struct, frozen=True):
 
 
 class LogCompacted(msgspec.Struct, frozen=True):
-    """The log now starts at `first`."""
+    """The Raft log was compacted and now starts at index `first`."""
 
     first: Index
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True):
-    """The latest configuration in the log changed. It can be overwritten until it is committed."""
+    """The Raft configuration changed. It may still be rolled back until it is committed."""
 
     _logged_as = ("info", "configuration_changed")
 
@@ -120,7 +120,7 @@ class DiskStalled(msgspec.Struct, frozen=True):
 
 
 class LateWake(msgspec.Struct, frozen=True):
-    """The core was woken `by` seconds late, so missing heartbeats prove nothing."""
+    """A timer fired `by` seconds late, so missed heartbeats aren't treated as a peer failure."""
 
     by: float
 

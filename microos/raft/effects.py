@@ -28,10 +28,10 @@ class ReadReady(msgspec.Struct, frozen=True, gc=False):
 
 
 class RaftEffects(msgspec.Struct):
-    """The effects of one turn. None of the messages depends on this turn's `persist`."""
+    """The effects of one turn. The messages can be sent without waiting for `persist`."""
 
     persist: PersistBatch | None = None
-    """A batch to write, in turn order. The driver reports `BatchPersisted` once it is durable."""
+    """A batch to write after all earlier ones. The driver reports `BatchPersisted` when done."""
     messages: list[tuple[NodeId, Message]] = []
     """Messages to send immediately."""
     committed: tuple[RaftEntry, ...] = ()
@@ -55,7 +55,8 @@ class RaftEffects(msgspec.Struct):
 class ProposalAppended(msgspec.Struct, frozen=True, gc=False):
     """The entries were appended to the leader's log at indexes `first` through `last`.
 
-    They have been committed if the entries eventually applied at those indexes belong to `term`.
+    They aren't committed yet. The proposal succeeded if the entries that are eventually applied at
+    those indexes belong to `term`.
     """
 
     term: Term
@@ -70,18 +71,22 @@ class ProposalForwarded(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProposalDropped(msgspec.Struct, frozen=True, gc=False):
-    """The proposal had no effect and can be retried, at `leader` if one is known."""
+    """The proposal was dropped and is safe to retry. `leader` is the node to try, if known."""
 
     reason: str
-    """`no_leader`, `not_leader`, `transfer` (to `leader`) or `uncommitted` (too many bytes)."""
+    """Why the proposal was dropped.
+
+    This is `no_leader`, `not_leader`, `transfer` (leadership is being transferred to `leader`) or
+    `uncommitted` (the limit on uncommitted bytes was reached).
+    """
     leader: NodeId | None
 
 
 class ProposalRejected(msgspec.Struct, frozen=True, gc=False):
-    """The configuration change isn't possible at the moment."""
+    """The configuration change is invalid or conflicts with a change in progress."""
 
     reason: str
-    """`pending` if an earlier change is unapplied, or else a `configuration.rejection_reason`."""
+    """`pending` if an earlier change isn't applied yet, or a `configuration.rejection_reason`."""
 
 
 Proposal: TypeAlias = ProposalAppended | ProposalForwarded | ProposalDropped

@@ -30,14 +30,20 @@ from microos.raft.quorum import VoteResult, joint_vote_result
 from microos.settings import RaftSettings
 
 SYNCS_PER_TIMEOUT = 8
-"""Chosen so that the shortest timeout, E/2, covers an in-flight write and an election's fsyncs."""
+"""Minimum election timeout, as a multiple of the fsync latency.
+
+Even the shortest randomized timeout must cover an in-flight write plus the fsyncs of an election.
+"""
 
 EXTENSION_MAX = 8
-"""The largest factor by which E is extended, so that elections resume soon after disks recover."""
+"""Maximum factor by which slow disks can extend the election timeout.
+
+The cap ensures that elections resume soon after the disks recover.
+"""
 
 
 class ElectionRole(Enum):
-    """The role of a member in its term."""
+    """A member's Raft role in the current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -46,15 +52,15 @@ class ElectionRole(Enum):
 
 
 def draw_timeout(timeout_max: float, random: RandomSource) -> float:
-    """Return a random timeout in [E/2, E), where E is `timeout_max`."""
+    """Return a random timeout between `timeout_max / 2` and `timeout_max`."""
     return jittered(timeout_max, (0.5, 1.0), random)
 
 
 def timeout_for(configured: float, sync_time: int) -> float:
     """Return an election timeout, in seconds, that is long enough to persist the votes.
 
-    The configured timeout is doubled as often as necessary; such coarse steps keep the result
-    stable.
+    The configured timeout is doubled until it is long enough, so that small fluctuations in disk
+    latency rarely change the result.
 
     Args:
         configured: The configured election timeout, in seconds.
@@ -84,7 +90,7 @@ class ElectionTimer:
         self._random = random
         self._grant_after = grant_after
         self.contact = -math.inf
-        """When a leader was last heard from, or -inf if never."""
+        """When the last message from a leader arrived, or -inf if none has."""
         self.rearm(now)
 
     def rearm(self, now: float) -> None:
@@ -109,7 +115,7 @@ class ElectionTimer:
         self.deadline = now + self._timeout
 
     def has_active_leader(self, now: float) -> bool:
-        """Return whether a leader has been heard from within the last E/2."""
+        """Return whether a message from a leader arrived within half the election timeout."""
         return now - self.contact < self._settings.election_timeout_max / 2
 
     def ignores_votes(
@@ -188,7 +194,7 @@ class VoteTally:
 
     def __init__(self, term: Term, *, is_pre_vote: bool) -> None:
         self.term = term
-        """The term that the votes are for."""
+        """The term in which the candidate would become leader."""
         self.is_pre_vote = is_pre_vote
         self.votes: dict[NodeId, bool] = {}
         self.sync_time = 0

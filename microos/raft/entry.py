@@ -14,7 +14,7 @@ from microos._base.types import Index, NodeId, Term
 
 
 class EntryKind(IntEnum):
-    """The type of an entry's data."""
+    """The kind of payload that a log entry carries."""
 
     COMMAND = 0
     CONFIGURATION = 1
@@ -30,18 +30,19 @@ class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Log time in microseconds. This is the cluster's monotonic clock, assigned by the leader."""
     kind: int
     data: bytes
-    """An encoded `LogCommand` or `Configuration`, or no bytes for an empty entry."""
+    """An encoded `LogCommand` or `Configuration`. Empty for a no-op entry."""
 
 
 class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A state machine command and its position in a client session (dissertation §6.3)."""
 
     machine: int
-    """The target state machine: 0 system, 1 sync, 2 config, 3 events, 4 consumer groups, 5 ring, 6
-    accounts, 7 members.
+    """Number of the target state machine.
+
+    0 is system, 1 sync, 2 config, 3 events, 4 consumer groups, 5 ring, 6 accounts and 7 members.
     """
     session: int
-    """The client's session, or 0 for commands that aren't deduplicated, such as opening one."""
+    """The client's session ID, or 0 for commands that aren't deduplicated, like `OpenSession`."""
     sequence: int
     acknowledged: int
     """The client has received the results of all sequence numbers up to this one."""
@@ -94,7 +95,7 @@ class SnapshotMark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PersistToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a storage batch. Numbers are consecutive."""
+    """Identifies a batch of writes. Batches are numbered consecutively."""
 
     number: int
     term: Term
@@ -108,7 +109,7 @@ class PersistBatch(msgspec.Struct, frozen=True):
     """Entries to append, overwriting the stored log from their first index onward."""
     hard_state: HardState | None
     snapshot: SnapshotMark | None
-    """A snapshot from the leader that replaces both the log and the state.
+    """A snapshot from the leader that replaces both the Raft log and the replicated state.
 
     The driver reports `BatchPersisted` only after it has restored the state machines.
     """
@@ -118,7 +119,7 @@ class PersistBatch(msgspec.Struct, frozen=True):
 
 
 class BatchPersisted(msgspec.Struct, frozen=True, gc=False):
-    """The batch is durable. Reported once per token, in order."""
+    """A batch of writes is durable. Reported once per batch, in order."""
 
     token: PersistToken
 
@@ -130,20 +131,23 @@ class EntriesApplied(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerUnreachable(msgspec.Struct, frozen=True, gc=False):
-    """A message to this node could not be sent."""
+    """The driver failed to send a message to `node_id`."""
 
     node_id: NodeId
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot transfer to this node has finished, successfully or not."""
+    """A snapshot transfer to `node_id` has finished. `ok` is false if it failed."""
 
     node_id: NodeId
     ok: bool
 
 
 class CommandStamp(msgspec.Struct, frozen=True, gc=False):
-    """A command's log position, the only input that `apply` may use besides the command itself."""
+    """The position and timestamp of a command in the Raft log.
+
+    To be deterministic, `apply` must use no input other than the command and its stamp.
+    """
 
     epoch: int
     """The cluster epoch."""

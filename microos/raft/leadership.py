@@ -1,8 +1,8 @@
-"""State and duties specific to the leader.
+"""Leader-only state and logic.
 
     propose, change ──▶ log ──▶ followers (replication.py)
     heartbeats      ──▶ all members, once per interval
-    quorum check    ──▶ step down unless a majority has responded within E/2
+    quorum check    ──▶ step down unless a majority responded within half the election timeout
     transfer        ──▶ the target catches up, then campaigns immediately
 
 Source: Ongaro, dissertation, §3.6.2, §3.10, §4.3, §6.2; etcd-io/raft, raft.go.
@@ -52,10 +52,10 @@ class Leadership:
         self.quorum_deadline = now + settings.election_timeout_max / 2
         self.transferee: NodeId | None = None
         self.pending_change = Index(0)
-        """The configuration can change again once this index is applied."""
+        """Further configuration changes are rejected until this index has been applied."""
         self.uncommitted_bytes = 0
 
-    # The log.
+    # Appending to the Raft log.
 
     def begin(self, now: float) -> None:
         """Append a no-op entry so that entries from earlier terms can be committed (§3.6.2).
@@ -70,7 +70,8 @@ class Leadership:
         if self.transferee is not None:
             return ProposalDropped("transfer", self.transferee)
         size = sum(map(len, data))
-        # Always accept the first batch, or a batch above the limit could never be appended.
+        # Accept any batch when nothing is uncommitted. Otherwise, a batch larger than the limit
+        # could never be appended.
         if self.uncommitted_bytes and (
             self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
         ):
@@ -158,17 +159,18 @@ class Leadership:
     def check_quorum(
         self, configuration: Configuration, *, applied: Index, late: float, now: float
     ) -> bool:
-        """Return False if the quorum check is due and a majority hasn't responded.
+        """Return False if the quorum check is due and a majority of voters hasn't responded.
 
-        A due check also aborts an unfinished leadership transfer.
+        The check also aborts any leadership transfer that is still in progress.
 
         Args:
             configuration: The latest configuration in the log.
             applied: Index of the last applied entry.
-            late: Seconds by which the core was woken late.
+            late: How late the timer fired, in seconds.
             now: This member's clock, in seconds.
         """
-        # While we were stalled, we could neither send heartbeats nor receive responses.
+        # Extend the deadline by the time we were stalled, during which we could neither send
+        # heartbeats nor receive responses.
         self.quorum_deadline += late
         if now < self.quorum_deadline:
             return True
@@ -184,7 +186,7 @@ class Leadership:
     # Transfer and configuration.
 
     def start_transfer(self, to: NodeId, configuration: Configuration, now: float) -> bool:
-        """Stop accepting proposals and bring `to` up to date.
+        """Start a leadership transfer: stop accepting proposals and bring `to` up to date.
 
         Returns:
             Whether the transfer was started and its target is already caught up.

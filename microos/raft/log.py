@@ -35,11 +35,11 @@ from microos.raft.entry import (
 )
 
 ENTRY_OVERHEAD = 32
-"""Approximate memory overhead of an entry in bytes, which is counted on top of its data."""
+"""Approximate memory overhead per entry in bytes, in addition to its payload."""
 
 
 class RaftLog:
-    """The entries from the snapshot to the end of the log."""
+    """The in-memory Raft log, holding all entries that haven't been compacted."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class RaftLog:
 
         Args:
             entries: Contiguous entries that start no later than `mark.index + 1`. If they start
-                before `mark`, the oldest one only supplies the position that precedes the rest.
+                before `mark`, the oldest entry is dropped and serves only as the log's offset.
             mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
         """
@@ -74,7 +74,7 @@ class RaftLog:
         self._offset, self._offset_term, self._offset_time = before
         self._entries: list[RaftEntry] = []
         self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
-        """(index, configuration) pairs, oldest first. The first is always committed."""
+        """(index, configuration) pairs, oldest first. The oldest is always committed."""
         self._extend(kept)
         self.stable = self.submitted = self.last_index
         self._pending_submitted = True
@@ -83,7 +83,7 @@ class RaftLog:
 
     @property
     def first_index(self) -> Index:
-        """Index of the oldest entry in memory, or of the next entry if there is none."""
+        """Index of the oldest entry in memory, or of the next entry if the log is empty."""
         return Index(self._offset + 1)
 
     @property
@@ -131,7 +131,9 @@ class RaftLog:
     def slice(
         self, low: Index, high: Index, *, bytes_max: int = 1 << 62, count_max: int = 1 << 62
     ) -> tuple[RaftEntry, ...]:
-        """Return entries `low` through `high`, cut off at the limits but never fewer than one.
+        """Return entries `low` through `high`, truncated to `bytes_max` and `count_max`.
+
+        The first entry is returned even if it exceeds the limits.
 
         Cost:
             O(entries returned).
@@ -149,7 +151,7 @@ class RaftLog:
         return tuple(selected)
 
     def first_within(self, index: Index, bytes_max: int) -> Index:
-        """Return the first index of the longest run that ends at `index` and fits `bytes_max`.
+        """Return the lowest index from which the entries up to `index` fit in `bytes_max`.
 
         Returns:
             `index + 1` if the entry at `index` does not fit or is compacted.
@@ -194,7 +196,7 @@ class RaftLog:
     # Mutation.
 
     def append(self, entries: Sequence[RaftEntry]) -> None:
-        """Append the leader's own entries."""
+        """Append entries that this member created as leader."""
         self._extend(entries)
 
     def merge(self, entries: Sequence[RaftEntry], commit: Index) -> Index | None:
@@ -253,7 +255,7 @@ class RaftLog:
     # Storage.
 
     def take_batch(self) -> tuple[tuple[RaftEntry, ...], SnapshotMark | None]:
-        """Return the entries and snapshot that storage still needs, and mark them as submitted."""
+        """Return the entries and snapshot not yet written, and mark them as submitted."""
         entries = tuple(self._entries[self.submitted - self._offset :])
         snapshot = None if self._pending_submitted else self.pending
         self.submitted = self.last_index
@@ -261,13 +263,13 @@ class RaftLog:
         return entries, snapshot
 
     def persisted(self, index: Index, term: Term) -> None:
-        """Mark the log as durable up to (index, term), provided that it still has that entry."""
+        """Mark the log as durable up to `index`, unless that entry has since been overwritten."""
         if index > self.stable and self.term(index) == term:
             assert index <= self.submitted
             self.stable = index
 
     def restored(self, index: Index) -> None:
-        """Record that the snapshot at `index` is stored and restored."""
+        """Record that the snapshot at `index` was persisted and loaded by the state machines."""
         if self.pending is not None and self.pending.index == index:
             self.pending = None
 
@@ -305,5 +307,5 @@ class RaftLog:
 
 
 def entry_size(entry: RaftEntry) -> int:
-    """Return the size of `entry` as counted by all byte limits."""
+    """Return the size of `entry` in bytes, including overhead, for enforcing size limits."""
     return len(entry.data) + ENTRY_OVERHEAD

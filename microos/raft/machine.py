@@ -46,9 +46,9 @@ class CommandOutcome(msgspec.Struct, frozen=True):
     result: bytes
     """The encoded result or `CommandRejected`, which is cached for retries."""
     events: tuple[object, ...] = ()
-    """Events for this node's listeners, delivered in log order and never stored."""
+    """Events for local listeners. They are delivered in log order and never persisted."""
     revoked: tuple[NodeId, ...] = ()
-    """Nodes whose sessions end with this command."""
+    """Nodes that this command revokes. Their sessions are ended."""
 
 
 class StateMachine(Protocol):
@@ -59,25 +59,25 @@ class StateMachine(Protocol):
 
     number: int
     name: str
-    """A human-readable name for what the machine stores."""
+    """A human-readable description of what the state machine stores."""
     version: int
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
-        """Apply a command. `session` is 0 if the command doesn't belong to one."""
+        """Apply a command. `session` is 0 if the command was submitted without a session."""
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
-        """Release what the ended sessions own, and return the resulting events."""
+        """Release the resources held by the ended sessions, and return the resulting events."""
 
     def snapshot(self) -> bytes:
         """Serialize the current state. Equal states must produce identical bytes."""
 
     def restore(self, data: bytes) -> None:
-        """Restore a snapshot of the same version. Empty `data` resets the machine.
+        """Restore the state from a snapshot of the same version, or reset it if `data` is empty.
 
         Raises:
-            RemoteProtocolError: If `data` is not a valid snapshot of this machine.
+            RemoteProtocolError: If `data` is not a valid snapshot of this state machine.
         """
 
     def check(self) -> None:
@@ -155,7 +155,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
-        return ()  # Most state doesn't belong to a session.
+        return ()  # Most state machines hold no per-session state.
 
     def snapshot(self) -> bytes:
         return encode(self.dump())
@@ -163,16 +163,16 @@ class TypedMachine(ABC, Generic[C, R, S]):
     def restore(self, data: bytes) -> None:
         self.load(self._decode_state(data) if data else self._empty_state())
 
-    # For the node that submitted a command.
+    # Result decoding, used on the node that submitted the command.
 
     @classmethod
     def decode_result(cls, data: bytes) -> R | CommandRejected:
-        """Return the result of a command, or its rejection."""
+        """Decode a command's result, which is a `CommandRejected` if the command failed."""
         return cls._decode_result(data)
 
     @classmethod
     def unwrap(cls, data: bytes) -> R:
-        """Return the result of a command, or raise the error with which it was rejected."""
+        """Decode a command's result, raising the corresponding exception if it was rejected."""
         result = cls._decode_result(data)
         if isinstance(result, CommandRejected):
             raise result.to_error()

@@ -39,13 +39,13 @@ from microos.raft.entry import (
 )
 
 ENTRIES_MAX = 65_536
-"""Maximum entries or commands per incoming message. The settings limit outgoing messages."""
+"""Maximum entries or commands per incoming message. Outgoing limits are set in the settings."""
 
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 AnyTerm = Annotated[Term, Meta(ge=0, le=(1 << 62) - 1)]
-"""The core rate-limits large jumps, so no term ever approaches this maximum."""
+"""The core rate-limits large term increases, so no term ever approaches this maximum."""
 AnyIndex = Annotated[Index, Meta(ge=0, lt=(1 << INDEX_BITS) - ENTRIES_MAX)]
-"""Leaves enough headroom that every entry of an append after this index can still be packed."""
+"""The bound leaves room for a full append after this index without overflowing `INDEX_BITS`."""
 TIME_MAX = (1 << 62) - 1
 """The highest log time accepted in a message, in microseconds."""
 _Command = Annotated[bytes, Meta(max_length=limits.COMMAND_MAX)]
@@ -69,7 +69,7 @@ class _BaseVoteResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     commit: AnyIndex = Index(0)
     commit_term: AnyTerm = Term(0)
     sync_time: Number = 0
-    """In a grant, the microseconds that the sender takes to persist a vote."""
+    """The sender's fsync latency in microseconds. Set only if the vote is granted."""
 
 
 class PreVoteRequest(_BaseVoteRequest, frozen=True, tag=1):
@@ -79,7 +79,8 @@ class PreVoteRequest(_BaseVoteRequest, frozen=True, tag=1):
 class PreVoteResponse(_BaseVoteResponse, frozen=True, tag=2):
     """The response to a `PreVoteRequest`.
 
-    A grant echoes the requested term, while a rejection carries the sender's term.
+    `term` is the requested term if the pre-vote is granted, and the sender's current term
+    otherwise.
     """
 
 
@@ -87,7 +88,7 @@ class VoteRequest(_BaseVoteRequest, frozen=True, tag=3):
     """Requests a vote in this term (RequestVote, §3.4)."""
 
     force: bool = False
-    """Whether this is a leadership transfer, which overrides the leader's lease."""
+    """Whether the election is part of a leadership transfer, which overrides the leader's lease."""
 
 
 class VoteResponse(_BaseVoteResponse, frozen=True, tag=4):
@@ -95,7 +96,7 @@ class VoteResponse(_BaseVoteResponse, frozen=True, tag=4):
 
 
 class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Entries that follow the entry at `previous_index` (AppendEntries, §3.5)."""
+    """Replicates the entries that follow `previous_index` (AppendEntries, §3.5)."""
 
     term: AnyTerm
     previous_index: AnyIndex
@@ -114,7 +115,7 @@ class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=Fal
     index: AnyIndex
     reject: bool = False
     hint_index: AnyIndex = Index(0)
-    """In a rejection, the last index at which the logs may match."""
+    """If the append is rejected, the last index at which the two logs may match."""
     hint_term: AnyTerm = Term(0)
     """Term of the entry at `hint_index`; 0 if unknown."""
 
@@ -126,11 +127,11 @@ class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=F
     commit: AnyIndex
     """The leader's commit index, capped at the receiver's match index."""
     round: Number
-    """Number of the latest read round."""
+    """Sequence number of the leader's latest ReadIndex round."""
 
 
 class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Confirms that the leader was still in office when it sent `round`."""
+    """Confirms that the sender still recognized the leader when it received `round`."""
 
     term: AnyTerm
     round: Number
@@ -160,7 +161,7 @@ class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=Fa
 
 
 class ProposeRequest(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Forwards commands to the leader. It is never forwarded again and has no response."""
+    """Forwards commands to the leader. The receiver neither responds nor forwards them again."""
 
     term: AnyTerm
     data: Annotated[tuple[_Command, ...], Meta(min_length=1, max_length=ENTRIES_MAX)]
@@ -204,7 +205,7 @@ def split_commands(data: Sequence[bytes], bytes_max: int) -> Iterator[tuple[byte
 
     Args:
         data: One or more commands.
-        bytes_max: Maximum bytes per batch. A larger command gets a batch of its own.
+        bytes_max: Maximum bytes per batch. A larger command is sent in a batch of its own.
     """
     batch: list[bytes] = []
     size = 0
@@ -254,7 +255,7 @@ def _check_append(message: AppendRequest) -> None:
                 f"expected entry {index} with a term in {term}..{message.term}, "
                 f"got entry {entry.index} with term {entry.term}"
             )
-        # A timestamp that goes backward is accepted here and clamped when the entry is applied.
+        # Non-monotonic timestamps are accepted here and clamped when the entry is applied.
         if not 0 <= entry.time <= TIME_MAX or len(entry.data) > limits.COMMAND_MAX:
             raise RemoteProtocolError(
                 f"expected an entry with time 0..{TIME_MAX} and up to {limits.COMMAND_MAX} bytes, "
@@ -268,7 +269,7 @@ def _check_append(message: AppendRequest) -> None:
 
 
 def check_mark(message: InstallSnapshot) -> None:
-    """Raise `RemoteProtocolError` if no log could have a snapshot at this position."""
+    """Raise `RemoteProtocolError` if the snapshot's position or configuration is invalid."""
     mark = message.mark
     is_possible = (
         1 <= mark.index < (1 << INDEX_BITS) - ENTRIES_MAX
@@ -293,8 +294,8 @@ def _check_configuration(configuration: Configuration) -> None:
 def pack_for_epoch(epoch: int, message: bytes) -> bytes:
     """Prefix an encoded message with its cluster epoch, as a big-endian 32-bit integer.
 
-    The Raft groups of two epochs may share members but nothing else, so their messages must never
-    mix.
+    Each epoch is an independent Raft group, even if it has the same members, so messages from
+    different epochs must never be mixed.
     """
     return epoch.to_bytes(4, "big") + message
 
@@ -305,4 +306,4 @@ def unpack_epoch(frame: bytes) -> tuple[int, memoryview]:
 
 
 decode_message: Decoder[Message] = RaftMessageDecoder()
-"""Decodes one message. `codec.encode` is the inverse."""
+"""Decodes a Raft message that was encoded with `codec.encode`."""

@@ -4,9 +4,10 @@
                     │          │
     promise ─────▶ held       held ──BatchPersisted(8)──▶ sent
 
-A durable batch confirms the log as it was when that batch was submitted. A message that makes a
-promise, such as a vote, waits for the latest batch. The disk is considered stalled if a batch takes
-too long. A new commit index doesn't warrant a batch of its own and rides along with the next one.
+When a batch completes, the log is durable up to where it ended when the batch was submitted.
+Messages that depend on durable state (*promises*), such as votes, are held until the latest batch
+completes. The disk is considered stalled if a batch takes too long. A change to the commit index
+doesn't trigger a write by itself; it is piggybacked on the next batch.
 
 Source: etcd-io/raft, raft.go (asynchronous storage writes).
 """
@@ -23,11 +24,11 @@ from microos.raft.log import RaftLog
 from microos.raft.messages import Message
 
 SYNC_SAMPLES = 3
-"""The fsync latency is the minimum of this many samples, so one outlier doesn't affect it."""
+"""Number of fsync latency samples to keep. Their minimum is used, which filters out spikes."""
 
 
 class InflightBatch(NamedTuple):
-    """An in-flight batch, and the log state that it confirms once it is durable."""
+    """An in-flight batch of writes, and the log position that is durable once it completes."""
 
     number: int
     term: Term
@@ -55,7 +56,7 @@ class PendingWrites:
         self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
 
     def promise(self, node_id: NodeId, message: Message) -> None:
-        """Send `message` once all current state is durable.
+        """Queue `message` to be sent once all preceding state changes are durable.
 
         A message addressed to this member is delivered locally at that point.
         """
@@ -63,11 +64,11 @@ class PendingWrites:
 
     @property
     def has_promises(self) -> bool:
-        """Whether any promises were made in this turn."""
+        """Whether `promise` has queued any messages in this turn."""
         return bool(self._new_promises)
 
     def take_batch(self, state: HardState, log: RaftLog, now: float) -> PersistBatch | None:
-        """Return the changes to `log` and `state` as a batch, or None if none needs persisting."""
+        """Return the unwritten changes to `log` and `state` as a batch, or None if not needed."""
         entries, snapshot = log.take_batch()
         voted = (state.term, state.vote) != (self.submitted.term, self.submitted.vote)
         if not entries and snapshot is None and not voted:
@@ -75,8 +76,9 @@ class PendingWrites:
         changed = state != self.submitted
         self.submitted = state
         self._number += 1
-        # Each batch confirms the whole log in the current term, so the next one covers whatever an
-        # overwritten or earlier batch no longer can (the ABA race described in etcd-io/raft).
+        # Each batch records the end of the whole log and the current term. If an earlier batch is
+        # invalidated by a truncation or a term change, a later batch therefore still marks its
+        # entries as durable (see the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(
                 self._number,
@@ -95,13 +97,13 @@ class PendingWrites:
         )
 
     def hold(self, id: NodeId) -> list[tuple[NodeId, Message]]:
-        """Hold this turn's promises until the latest batch is durable.
+        """Hold the messages queued by `promise` until the latest batch is durable.
 
         Args:
             id: This member's node ID.
 
         Returns:
-            The promises that can be sent immediately because no batch is in flight.
+            The messages that can be sent immediately because no batch is in flight.
         """
         if not self._new_promises:
             return []
@@ -136,7 +138,7 @@ class PendingWrites:
 
     @property
     def sync_time(self) -> int:
-        """Microseconds that this member typically takes to persist a promise."""
+        """This member's recent fsync latency, in microseconds."""
         return int(min(self._sync_times, default=0.0) * 1e6)
 
     @property

@@ -36,7 +36,7 @@ class ProgressState(Enum):
 
 
 class Inflights:
-    """A sliding window of unacknowledged appends, as (last index, bytes), oldest first."""
+    """A sliding window of unacknowledged appends, stored as (last index, size) pairs."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
         self._count_max = count_max
@@ -59,7 +59,7 @@ class Inflights:
         self.bytes += size
 
     def free(self, up_to: Index) -> None:
-        """Remove the appends that are acknowledged by `up_to`."""
+        """Remove the appends whose entries are all at or below index `up_to`."""
         while self._sent and self._sent[0][0] <= up_to:
             self.bytes -= self._sent.popleft()[1]
 
@@ -69,7 +69,7 @@ class Inflights:
 
 
 class FollowerProgress:
-    """The leader's view of one follower."""
+    """The leader's record of one follower's replication progress."""
 
     def __init__(self, next: Index, *, window: Inflights, active: bool = False) -> None:
         self.match = Index(0)
@@ -83,7 +83,7 @@ class FollowerProgress:
         self.snapshot = Index(0)
         """Index of the snapshot being transferred, or 0 if there is none."""
         self.sent_commit = Index(0)
-        """Highest commit index that an append has carried to the follower."""
+        """The highest commit index sent to the follower in an append."""
 
     @property
     def is_paused(self) -> bool:
@@ -92,7 +92,7 @@ class FollowerProgress:
     # Responses.
 
     def acknowledge(self, index: Index) -> bool:
-        """Record that the follower has the entries up to `index`; return whether that is new."""
+        """Advance the follower's match index to `index`, and return whether it changed."""
         if index <= self.match:
             return False
         self.match = index
@@ -101,7 +101,7 @@ class FollowerProgress:
         return True
 
     def reject(self, rejected: Index, hint: Index) -> bool:
-        """Rewind after a rejected append, or return False if the rejection is stale.
+        """Move `next` back after a rejected append. Return False if the rejection is stale.
 
         Args:
             rejected: The `previous_index` of the rejected append.
@@ -110,18 +110,18 @@ class FollowerProgress:
         if self.state is ProgressState.SNAPSHOT:
             return False
         if self.state is ProgressState.REPLICATE:
-            # The rejection is older than an acknowledgement.
+            # The rejection is stale if the follower has since acknowledged that index.
             if rejected <= self.match:
                 return False
             self.become_probe()
             return True
-        # Only one probe is in flight, so a rejection of any other is a late duplicate.
+        # Only one probe is in flight at a time, so a rejection of any other index is stale.
         if rejected != self.next - 1:
             return False
         if rejected == self.match:
-            # The follower lacks an entry that was acknowledged under its ID, by a process that ran
-            # on a copy of its data directory and has since exited. Without this reset, the follower
-            # would receive no entries until the next election.
+            # The follower is missing an entry that it appears to have acknowledged. This happens if
+            # another process ran with a copy of its data directory, and so with its node ID.
+            # Without this reset, the follower would receive no entries until the next election.
             self.match = Index(0)
         self._move_next(max(min(rejected, Index(hint + 1)), Index(self.match + 1)))
         self.paused = False

@@ -6,7 +6,7 @@ conflict. In a joint configuration, a decision needs a majority of both sets.
     voters   1  2  3  4  5          sorted descending    9 7 5 3 3
     value    9  3  7  5  3          a majority has reached the 3rd of 5 values: 5
 
-An empty voter set agrees to everything, so a configuration that isn't joint needs no special case.
+An empty voter set always counts as a quorum, so non-joint configurations need no special case.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), §4.3; etcd-io/raft,
 quorum/majority.go and quorum/joint.go.
@@ -41,8 +41,8 @@ def vote_result(voters: Sequence[NodeId], votes: Mapping[NodeId, bool]) -> VoteR
     """Return the state of the election within one voter set.
 
     Args:
-        voters: Distinct node IDs. An empty set always wins.
-        votes: The votes received so far. Those from other nodes are ignored.
+        voters: Distinct node IDs. If empty, the election counts as won.
+        votes: The votes received so far. Votes from nodes outside `voters` are ignored.
     """
     if not voters:
         return VoteResult.WON
@@ -69,7 +69,7 @@ def quorum_index(voters: Sequence[NodeId], values: Mapping[NodeId, int]) -> int:
 
 
 def joint_vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return the state of the election: won if both sets have won, lost if either has lost."""
+    """Return the state of an election that must be won in both voter sets."""
     halves = (vote_result(configuration.voters, votes), vote_result(configuration.outgoing, votes))
     if VoteResult.LOST in halves:
         return VoteResult.LOST
@@ -77,7 +77,7 @@ def joint_vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]
 
 
 def joint_quorum_index(configuration: Configuration, values: Mapping[NodeId, int]) -> int:
-    """Return the largest value that a majority of both sets has reached."""
+    """Return the largest value that a majority of each voter set has reached."""
     return min(
         quorum_index(configuration.voters, values),
         quorum_index(configuration.outgoing, values),
@@ -87,7 +87,8 @@ def joint_quorum_index(configuration: Configuration, values: Mapping[NodeId, int
 def failure_tolerance(configuration: Configuration, live: Container[NodeId]) -> int:
     """Return how many of the `live` voters may fail before the group loses its quorum.
 
-    If the quorum is already lost, the result is minus the number of voters that must return.
+    If the quorum is already lost, the result is negative, and its magnitude is the number of voters
+    that must recover.
     """
     halves = (configuration.voters, configuration.outgoing)
     return min(

@@ -29,11 +29,11 @@ from microos.raft.entry import Configuration
 from microos.raft.quorum import joint_quorum_index
 
 READS_MAX = 65_536
-"""Maximum pending reads per member. Further reads are dropped, as on a leader change."""
+"""Maximum pending reads per member. Excess reads are dropped and must be retried."""
 
 
 class LinearizableRead(NamedTuple):
-    """A read request. `requester` is None if it was made on this member."""
+    """A read request. `requester` is None if the read originated on this member."""
 
     requester: NodeId | None
     context: int
@@ -46,11 +46,11 @@ class _ReadRound(NamedTuple):
 
 
 class ReadIndexQueue:
-    """A member's pending reads, which the leader confirms in rounds and other members forward."""
+    """A member's pending reads. The leader confirms them in rounds; other members forward them."""
 
     def __init__(self, nonce: int) -> None:
         self.round = 0
-        """Number of the latest round sent. It keeps increasing across terms."""
+        """Sequence number of the latest heartbeat round. It isn't reset when the term changes."""
         self._waiting: list[LinearizableRead] = []
         self._rounds: deque[_ReadRound] = deque()
         self._reads_in_rounds = 0
@@ -107,7 +107,7 @@ class ReadIndexQueue:
     # Follower or learner.
 
     def forward(self, context: int, now: float) -> int | None:
-        """Register a forwarded read and return its request number, or None if at the limit."""
+        """Register a forwarded read and return its request number, or None if the queue is full."""
         if len(self) >= READS_MAX:
             return None
         self._number += 1
@@ -125,7 +125,7 @@ class ReadIndexQueue:
         return next(iter(self._forwarded.values()))[1] if self._forwarded else None
 
     def expire(self, now: float, timeout: float) -> list[int]:
-        """Remove the requests that are `timeout` seconds old, and return their contexts."""
+        """Remove the requests older than `timeout` seconds, and return their contexts."""
         contexts: list[int] = []
         while self._forwarded:
             number, (context, asked_at) = next(iter(self._forwarded.items()))
@@ -138,7 +138,7 @@ class ReadIndexQueue:
     # Any role.
 
     def drop(self) -> list[int]:
-        """Drop all reads after a role or leader change, and return the local ones' contexts."""
+        """Drop all reads after a role or leader change, and return the contexts of local reads."""
         reads = [*self._waiting, *(read for round in self._rounds for read in round.reads)]
         contexts = [read.context for read in reads if read.requester is None]
         contexts.extend(context for context, _ in self._forwarded.values())

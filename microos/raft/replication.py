@@ -29,8 +29,9 @@ from microos.raft.quorum import VoteResult, joint_quorum_index, joint_vote_resul
 from microos.settings import RaftSettings
 
 APPEND_BYTES_MAX = 64 * 1024
-"""Maximum entry bytes per append, kept small so that heartbeats aren't delayed. A larger entry is
-sent on its own.
+"""Maximum total size of the entries in one append, in bytes.
+
+It is kept small so that appends don't delay heartbeats. A larger entry is sent on its own.
 """
 
 INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
@@ -38,7 +39,7 @@ INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
 
 
 class LogReplication:
-    """The state of all followers during one leader's term."""
+    """The replication progress of all followers during one leader's term."""
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class LogReplication:
         self._emit = emit
         self._scheduled: dict[NodeId, bool] = {}
         self._removed: tuple[NodeId, ...] = ()
-        """Followers whose removal was committed at the last call of `forget_removed`."""
+        """Followers whose removal was already committed when `forget_removed` last ran."""
         self.progress: dict[NodeId, FollowerProgress] = {}
         self.set_configuration(configuration, active=False)
         self.acknowledge_own()
@@ -82,7 +83,7 @@ class LogReplication:
                 self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
-        """Drop the followers that were already removed at the last call.
+        """Stop replicating to followers that had already been removed by the previous call.
 
         Args:
             configuration: The committed configuration.
@@ -108,17 +109,17 @@ class LogReplication:
             self._scheduled[node_id] = self._scheduled.get(node_id, False) or empty
 
     def schedule_all(self) -> None:
-        """Send all followers their missing entries and the commit index this turn."""
+        """Schedule an append to every follower, with its missing entries and the commit index."""
         for node_id in self.progress:
             self.schedule(node_id, empty=True)
 
     @property
     def has_scheduled(self) -> bool:
-        """Whether any follower is to receive a message this turn."""
+        """Whether an append is scheduled for any follower in this turn."""
         return bool(self._scheduled)
 
     def appends(self, commit: Index) -> list[tuple[NodeId, AppendRequest | InstallSnapshot]]:
-        """Return this turn's messages to followers, and count them as sent."""
+        """Build the scheduled messages to followers, and record them as sent."""
         out: list[tuple[NodeId, AppendRequest | InstallSnapshot]] = []
         for node_id, empty in self._scheduled.items():
             message = self._next_message(node_id, commit, empty=empty)
@@ -161,7 +162,7 @@ class LogReplication:
         self, node_id: NodeId, progress: FollowerProgress
     ) -> InstallSnapshot | None:
         mark = self._log.mark
-        # Don't start a transfer to an unresponsive follower.
+        # Don't start a snapshot transfer to an unresponsive follower.
         if mark is None or not progress.active:
             return None
         progress.become_snapshot(mark.index)
@@ -182,7 +183,7 @@ class LogReplication:
         # A follower cannot have entries that the leader lacks.
         if response.index > self._log.last_index:
             return False
-        # A successful probe starts replication even if it acknowledges nothing new.
+        # A successful probe switches to the replicate state even if `match` doesn't advance.
         is_new = progress.acknowledge(response.index)
         if not is_new and not (
             progress.state is ProgressState.PROBE and response.index == progress.match
@@ -247,13 +248,13 @@ class LogReplication:
             own.acknowledge(self._log.stable)
 
     def committed(self, configuration: Configuration) -> Index | None:
-        """Return the highest index on a majority, or None if it is from an earlier term."""
+        """Return the highest index stored on a majority, or None if it's from an earlier term."""
         match = {node_id: progress.match for node_id, progress in self.progress.items()}
         index = Index(joint_quorum_index(configuration, match))
         return index if self._log.term(index) == self._term else None
 
     def is_quorum_active(self, configuration: Configuration) -> bool:
-        """Return whether a quorum has responded since the last call, and reset the flags."""
+        """Return whether a quorum has responded since the last call, and reset `active` flags."""
         votes = {
             node_id: node_id == self._id or self.progress[node_id].active
             for node_id in voters(configuration)

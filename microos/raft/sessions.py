@@ -1,6 +1,6 @@
-"""Client sessions, which deduplicate retried commands and underpin leases.
+"""Client sessions, which deduplicate retried commands and serve as the basis for leases.
 
-A session registers a client in the log. Its ID is derived from the log position at which it was
+A session registers a client in the Raft log. Its ID is derived from the log position where it was
 opened, so IDs are never reused. A session ends when the client closes it, when the leader expires
 it, or when a new process on the same node proves that the old one has exited. All replicas agree on
 when that happens.
@@ -33,12 +33,11 @@ from microos.raft.machine import CommandRejected, rejected
 CLUSTER_VERSION = 1
 """The highest cluster version that this release supports.
 
-Increment it with any change that adds a command, message or field that older nodes would have to
-understand. Before using such a feature, a node must require or check the cluster version through
-`kernel.log`.
+Increment it whenever you add a command, message or field that older nodes can't safely ignore.
+Before using such a feature, a node must check the cluster version through `kernel.log`.
 """
 
-# System machine commands.
+# Commands of the system state machine.
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -49,7 +48,7 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=1):
     node_id: NodeId
     boot: BootId
     ended: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSION_WINDOW)] = ()
-    """Sessions of this node's earlier processes, known to have exited, to end immediately."""
+    """Sessions to end immediately, because they belong to processes of this node that exited."""
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -59,24 +58,24 @@ class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Ends the sessions whose TTL, as measured by the leader, passed without a keep-alive."""
+    """Ends the sessions for which the leader received no keep-alive within their TTL."""
 
     sessions: tuple[SessionId, ...]
 
 
 class CheckpointSession(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Records the remaining TTL of a silent session for the next leader."""
+    """Records the remaining TTL of an inactive session, so that it survives a leader change."""
 
     session: SessionId
     remaining: float | None
-    """Seconds left, or None if a new keep-alive has restored the full TTL."""
+    """The remaining TTL in seconds, or None if a keep-alive has restored the full TTL."""
 
 
 class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Raises the cluster version once all members support it.
+    """Raises the cluster version once all members support the new version.
 
-    Commands that need the new version can only follow this entry. A member that doesn't support it
-    halts here, so it never misinterprets them.
+    Commands that require the new version always follow this entry in the Raft log. A member that
+    doesn't support the version halts at this entry, so it never misinterprets those commands.
     """
 
     cluster_version: Annotated[int, msgspec.Meta(ge=1)]
@@ -91,8 +90,8 @@ decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 def is_reserved(data: bytes) -> bool:
     """Return whether this encoded command may only be proposed by the leader itself.
 
-    `ExpireSessions` and `CheckpointSession` are based on the leader's deadlines, and
-    `RaiseClusterVersion` on its view of all members' versions.
+    `ExpireSessions` and `CheckpointSession` depend on the session deadlines that the leader tracks,
+    and `RaiseClusterVersion` depends on the leader's view of all members' versions.
     """
     try:
         command = decode_command(data)
@@ -128,7 +127,7 @@ class CheckpointResult(msgspec.Struct, frozen=True, array_like=True, tag=3):
 SystemResult = CommandRejected | OpenSessionResult | EndSessionsResult | CheckpointResult
 decode_system_result: Decoder[SystemResult] = Decoder(SystemResult)
 
-# Events for this node's listeners on the system machine.
+# Events that the system state machine delivers to local listeners.
 
 
 class SessionInfo(msgspec.Struct, frozen=True, array_like=True):
@@ -139,7 +138,7 @@ class SessionInfo(msgspec.Struct, frozen=True, array_like=True):
     node_id: NodeId
     boot: BootId
     checkpoint: float | None = None
-    """Seconds left at the last checkpoint, or None for the full TTL."""
+    """The remaining TTL at the last checkpoint, in seconds, or None for the full TTL."""
 
 
 class SessionOpened(msgspec.Struct, frozen=True):
@@ -148,7 +147,7 @@ class SessionOpened(msgspec.Struct, frozen=True):
 
 
 class SessionChanged(msgspec.Struct, frozen=True):
-    """The checkpoint of the session was set or cleared."""
+    """The session's TTL checkpoint was set or cleared."""
 
     session: SessionId
 
@@ -165,7 +164,7 @@ class _SessionState(msgspec.Struct):
 
 
 class SessionSnapshot(msgspec.Struct, frozen=True, array_like=True):
-    """One session in a snapshot."""
+    """The serialized state of one session in a snapshot."""
 
     session: SessionId
     info: SessionInfo
@@ -185,7 +184,7 @@ class SessionTable:
     # Exactly-once semantics.
 
     def admit(self, command: LogCommand) -> bytes | None:
-        """Return the response to a command that must not be applied, or None if it is new.
+        """Return None if the command should be applied, or else its cached result or rejection.
 
         Cost: O(newly acknowledged results).
         """
@@ -208,7 +207,8 @@ class SessionTable:
         if results is not None:
             return results
         if len(record.results) >= limits.SESSION_WINDOW:
-            # Report this as uncertain, not overloaded, because a later duplicate may be accepted.
+            # Use `UncertainError` rather than `OverloadedError`, because a duplicate of this
+            # command may still be applied later.
             return rejected(
                 "UncertainError",
                 "window",
@@ -242,12 +242,12 @@ class SessionTable:
             return _expired(session)
         return record.results.get(sequence)
 
-    # System machine commands. Each returns (result, events).
+    # Commands of the system state machine. Each method returns (result, events).
 
     def open(
         self, command: OpenSession, stamp: CommandStamp
     ) -> tuple[SystemResult, tuple[object, ...]]:
-        """Open a session, and end those of the node's earlier processes."""
+        """Open a session, and end the sessions left behind by the node's earlier processes."""
         if not (0.0 < command.ttl <= limits.SESSION_TTL_MAX and command.node_id and command.boot):
             return CommandRejected(
                 "RejectedError",
@@ -273,7 +273,7 @@ class SessionTable:
         return OpenSessionResult(session), (*ended, SessionOpened(session, info))
 
     def end(self, sessions: tuple[SessionId, ...]) -> tuple[SystemResult, tuple[object, ...]]:
-        """End those of the given sessions that still exist."""
+        """End the given sessions, ignoring any that have already ended."""
         known = sorted({session for session in sessions if session in self._sessions})
         return EndSessionsResult(tuple(known)), tuple(self._end(session) for session in known)
 

@@ -466,7 +466,7 @@ async def test_zeroed_sector_before_the_last_batch_is_corruption() -> None:
     name = segment_name(1)
     files[name] = files[name][:512] + bytes(512) + files[name][1024:]
 
-    with pytest.raises(CorruptionError, match=r"wal-0{15}1.wal at \d+"):
+    with pytest.raises(CorruptionError, match=r"wal-0{15}1.wal at offset \d+"):
         await opened(copy_of(files).attach())
 
 
@@ -495,7 +495,7 @@ async def test_segment_from_another_copy_is_corruption() -> None:
         copies.append(memory_disk.durable())
     name = segment_name(2)
 
-    with pytest.raises(CorruptionError, match="seal before it"):
+    with pytest.raises(CorruptionError, match="previous segment's seal"):
         await opened(copy_of({**copies[0], name: copies[1][name]}).attach())
 
 
