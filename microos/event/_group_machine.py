@@ -293,8 +293,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         group = self.groups.get(name)
         if group is not None and group.consumers:
             raise ConflictError(
-                f"group {name!r} still has {len(group.consumers)} consumers; stop them before "
-                "deleting it",
+                f"group {name!r} still has consumers; stop them before deleting it",
                 reason="exists",
             )
         self.groups.pop(name, None)
