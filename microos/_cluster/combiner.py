@@ -183,8 +183,8 @@ class UpdateCombiner(Generic[S]):
                     await trio.lowlevel.checkpoint()
                     await trio.lowlevel.checkpoint()
                 if self._interval and len(queue) - waiting < len(batch) / 2:
-                    # Most callers didn't submit another update right away, so wait for the next
-                    # batch to fill.
+                    # Most callers didn't immediately submit another update, so wait for more
+                    # updates to accumulate.
                     await self._clock.sleep_until(started + self._interval)
             except ConflictError:
                 _requeue(queue, batch)
@@ -233,8 +233,8 @@ class UpdateCombiner(Generic[S]):
         is_changed = any(update.is_applied for update in batch)
         if is_changed:
             await target.write(before, after, deadline)
-        # Report exceptions only after the write succeeds, because they may depend on earlier
-        # updates in the batch.
+        # Defer exceptions until the write has succeeded, because an exception may have been caused
+        # by earlier, uncommitted updates in the batch.
         for update in batch:
             update.done.set()
         if not is_changed:

@@ -104,7 +104,7 @@ class Kernel:
             self.machines.register(self.admission.registry, self.admission.on_event)
             self.tasks.on_start(self.admission.run)
         self.tasks.on_start(self.quorum_probe.run)
-        # A new leader may have a different primary secret.
+        # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
         self.telemetry.subscribe(LinkLost, watch.link_lost)
@@ -130,7 +130,8 @@ class Kernel:
         nursery.start_soon(self.readiness.log_waiting)
         nursery.start_soon(self.readiness.poll_conditions)
         self.tasks.start_registered()
-        # Let every task start, so that the KV store and local services are usable when we return.
+        # Yield to the new tasks, so that the KV store and local services are ready when this method
+        # returns.
         for _ in range(2):
             await trio.lowlevel.checkpoint()
 
@@ -146,8 +147,8 @@ class Kernel:
         """Collect the statistics of all parts."""
         log, group, members = self.log, self.log.group, self.members.all()
         states = Counter(member.state for member in listed_members(members))
-        # If the other voters haven't restarted yet, their names are only available from the member
-        # file.
+        # If the other voters haven't restarted yet, their names are only available from the
+        # persisted member list.
         names = {former.node_id: former.name for former in self.members.former} | names_of(members)
         status = group.status() if group is not None else RaftStatus("", 0, 0, 0, 0)
         return NodeStatistics(

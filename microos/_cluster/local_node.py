@@ -90,7 +90,7 @@ async def open_local_node(
         udp.close()
         raise
     if settings.name and (settings.client or settings.raft.observer):
-        name += f"-{node_id[:4]}"  # Several processes can use the same configured name.
+        name += f"-{node_id[:4]}"  # Several processes may share the configured name.
     secret = settings.secret
     return LocalNode(
         runtime=runtime,

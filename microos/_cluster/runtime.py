@@ -69,8 +69,8 @@ def system(
     `observe.failures`. Only the first such exception is logged, with its traceback.
     """
     counters: Counter[str] = Counter()
-    # The first call replaces `now` with a faster version, so make it before anything caches the
-    # method.
+    # The first call to `now` replaces the method with a faster implementation, so call it before
+    # any component caches a reference.
     clock.now()
 
     def stream(consumer: str) -> RandomSource:

@@ -40,8 +40,8 @@ class NodeTasks:
         try:
             self._nursery.start_soon(task)
         except RuntimeError:
-            # Application code is using the node after it stopped. Any locks it holds will expire
-            # with their session.
+            # The application is using the node after shutdown. Any locks that are still held will
+            # be released when their session expires.
             self._counters["tasks.after_the_end"] += 1
             return False
         return True

@@ -101,7 +101,8 @@ class NodeTransport:
     def _create_tls(self) -> TlsSessionFactory | None:
         if self._keyring is None:
             return None
-        # Imported here because OpenSSL is slow to load, and many nodes have no secret.
+        # Import lazily, because OpenSSL is slow to load and is only needed if a cluster secret is
+        # configured.
         from microos._net.tls import TlsContext
 
         local = self._local
@@ -138,8 +139,8 @@ class NodeTransport:
         )
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
-        # Mark all Raft messages as urgent to preserve their order. They can't monopolize the link,
-        # because large appends are split.
+        # Send all Raft messages at urgent priority to preserve their order. They can't starve other
+        # traffic, because large append requests are split.
         return self.links.send(node_id, channel, body, urgent=True)
 
     def other_clusters(self) -> tuple[str, ...]:

@@ -156,7 +156,8 @@ def leaf_certificate(
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
-    # Set an extra high bit so that the serial number, and thus the certificate, has a fixed size.
+    # Set an extra high bit so that the serial number, and therefore the certificate, has a fixed
+    # length.
     certificate = (
         _certificate_builder(x509.Name([]), _authority_name(id), 1 << SERIAL_BITS | serial)
         .public_key(key.public_key())

@@ -220,7 +220,7 @@ class PeerLink:
             case LinkProbe(number):
                 self.send_control(link_frame(LinkAck(number)))
             case LinkAck():
-                pass  # Receiving any data at all has already satisfied the probe.
+                pass  # Any incoming data already counts as a response to the liveness probe.
             case Bye():
                 self.received_bye = True
             case other:

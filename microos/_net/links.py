@@ -291,7 +291,7 @@ class LinkManager:
         peers = sorted(self._peers.items())
         return {node_id: peer.outbox for node_id, peer in peers if peer.link is not None}
 
-    # Accepting.
+    # Inbound connections.
 
     async def run(self, *listeners: StreamListener) -> None:
         """Accept connections and serve all links until cancelled, then reset every link.
@@ -324,7 +324,7 @@ class LinkManager:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     self._report_exhausted()
                     if self._handshakes:
-                        self._drop_handshake()  # Free a descriptor for the next connection.
+                        self._drop_handshake()  # Free a file descriptor for the next connection.
                         continue
                 else:
                     self._report_error(error)
@@ -367,7 +367,8 @@ class LinkManager:
         with self.clock.timeout_at(self.clock.now() + HANDSHAKE_TIMEOUT) as scope:
             head = await connection.first_bytes()
             if not head:
-                # An abandoned dial, or a load balancer's TCP health check.
+                # The peer sent no data: either it abandoned the connection attempt, or this is a
+                # load balancer's TCP health check.
                 self.counters["links.silent"] += 1
                 return
             try:
@@ -417,8 +418,8 @@ class LinkManager:
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
         if is_control and self.on_admission is not None:
-            # Any member can issue itself a CLI certificate, so accepting commands over TCP would
-            # let it act as this node.
+            # Any member can issue itself a CLI certificate, so accepting admin commands over TCP
+            # would let any member impersonate this node.
             raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
     async def _respond_to_hello(
@@ -454,7 +455,7 @@ class LinkManager:
         await self.on_control(stream)
         await stream.aclose()
 
-    # Dialing.
+    # Outbound connections.
 
     def _start_dial(self, node_id: NodeId) -> Peer | None:
         """Start dialing a node, or return None if it can't be dialed right now."""
@@ -496,8 +497,8 @@ class LinkManager:
             if self.tls_factory is not None:
                 await connection.start_tls(self.tls_factory.dial(), self.clock)
             response = await exchange_hellos(connection, self.label, self.me())
-            # There must be no checkpoint after this point. Otherwise, another task could add a link
-            # after we have checked for one but before we call `_link`.
+            # There must be no trio checkpoint after this point. Otherwise, another task could add a
+            # link between our check for an existing link and the call to `_link`.
             if isinstance(response, Bye):
                 return DialResult(f"rejected:{response.reason}")
             is_kept = self._nursery is not None
@@ -513,7 +514,8 @@ class LinkManager:
         except DecryptionError as error:
             self._foreign(address, error.reason)
             if self._nursery is not None:
-                # Close gracefully, because a reset could overtake the TLS alert.
+                # Close gracefully, because a TCP reset could prevent the peer from reading the TLS
+                # alert.
                 is_kept = True
                 self._nursery.start_soon(self._close_outbound, connection, b"")
             return DialResult(f"rejected:{error.reason}")
@@ -562,7 +564,7 @@ class LinkManager:
         finally:
             self._drop(connection)
 
-    # Inbound and outbound connections.
+    # Helpers shared by inbound and outbound connections.
 
     def _rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
         """Return the reason to reject a `Hello`, or "" to accept it."""
@@ -579,8 +581,8 @@ class LinkManager:
         elif hello.node_id == me.node_id:
             rejection = "self"
             if hello.boot != me.boot:
-                # The peer measured its uptime before we measure ours, so at most one of the two
-                # processes considers the other to be older.
+                # The peer's uptime was sampled before ours, so at most one of the two processes
+                # considers the other to be older.
                 self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))
         elif not is_valid_address(hello.address):
             rejection = "address"

@@ -47,7 +47,7 @@ class LocalSocket:
         self.socket = self._bind(private_directory() / entry)
 
     def _bind(self, path: Path) -> socket.socket:
-        path.unlink(missing_ok=True)  # Left behind by a killed process.
+        path.unlink(missing_ok=True)  # Remove any stale socket left by a killed process.
         bound = socket.socket(socket.AF_UNIX)
         try:
             bound.bind(str(path))

@@ -81,7 +81,7 @@ class FrameQueue:
             if queue is self._bulk:
                 self.bulk_bytes -= size - before
             if queue:
-                break  # Lower priorities must not overtake a frame that didn't fit.
+                break  # Lower-priority frames must not overtake a frame that didn't fit.
         self._count -= len(taken)
         self.size_bytes -= size
         return taken

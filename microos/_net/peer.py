@@ -47,7 +47,7 @@ class Peer:
         """Whether the peer is neither connected nor being dialed."""
         return self.link is None and not self.is_dialing
 
-    # Choosing the link.
+    # Link selection.
 
     def add_link(self, link: PeerLink) -> PeerLink | None:
         """Add a new connection, resolving duplicates as described in the module docstring.

@@ -117,7 +117,7 @@ class SystemStream:
         self.peer = peer
 
     async def send_all(self, data: bytes) -> None:
-        # Send before yielding, so that the data goes out one event loop iteration sooner.
+        # Send before yielding, to save one event loop iteration of latency.
         await trio.lowlevel.checkpoint_if_cancelled()
         waited = False
         with memoryview(data) as view:
@@ -137,14 +137,14 @@ class SystemStream:
     def send_nowait(self, data: bytes) -> int:
         try:
             return self._sock.send(data)
-        except OSError:  # Full, closed or broken; `send_all` will report any error.
+        except OSError:  # The socket is full, closed or broken; `send_all` reports errors.
             return 0
 
     async def receive_some(self, max_bytes: int) -> bytes:
         assert max_bytes > 0
         while True:
             self._require_open()
-            # Wait first, because the previous read has usually drained the socket.
+            # Wait for readability first, because the previous read has usually drained the socket.
             await trio.lowlevel.wait_readable(self._sock)
             try:
                 return self._sock.recv(max_bytes)
@@ -255,8 +255,8 @@ class SystemNetwork:
     async def listen(self, address: Address) -> SystemListener:
         await trio.lowlevel.checkpoint()
         with _new_socket(address, socket.SOCK_STREAM) as sock:
-            # On Linux, this lets us rebind right after a restart, but not while another socket is
-            # listening.
+            # On Linux, SO_REUSEADDR allows rebinding immediately after a restart, but not while
+            # another socket is listening on the address.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind((address.host, address.port))
             sock.listen(BACKLOG)

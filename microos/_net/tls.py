@@ -118,15 +118,15 @@ class TlsContext:
 def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Certificates name a node ID, not a host.
+    context.check_hostname = False  # Certificates identify nodes by ID, not by hostname.
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.set_alpn_protocols([ALPN])
     context.load_verify_locations(cadata=trusted)
     context.load_cert_chain(chain)
     if server:
-        # Disable session resumption, because a ticket would remain valid after its cluster key was
-        # removed.
+        # Disable session resumption, because a session ticket would remain valid after the cluster
+        # key is rotated out.
         context.num_tickets = 0
     return context
 

@@ -79,7 +79,7 @@ async def start_tls(
         try:
             await _flush(stream, session)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The peer has hung up, but the `DecryptionError` is more informative.
+            pass  # The peer disconnected; raise the more informative `DecryptionError`.
         raise
     await _flush(stream, session)
     return TlsStream(stream, session, clock)
@@ -175,7 +175,8 @@ class TlsStream:
             await trio.lowlevel.checkpoint()
             return
         self._closed = True
-        # Skip close_notify if it would interleave with a send, or if the peer has stopped reading.
+        # Skip close_notify if it would interleave with an in-progress send, or if the peer has
+        # stopped reading.
         if not (self._sending or self._received_end):
             self._session.end()
             with self._clock.timeout_at(self._clock.now() + CLOSE_TIMEOUT):

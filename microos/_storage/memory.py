@@ -344,7 +344,7 @@ def _apply_to_names(names: dict[str, _Inode], change: _CreateOp | _RenameOp | _R
         case _CreateOp(name=name, inode=inode):
             names[name] = inode
         case _RenameOp(old=old, new=new):
-            # The creation of `old` may itself have been lost.
+            # The simulated power loss may also have discarded the creation of `old`.
             if old in names:
                 names[new] = names.pop(old)
         case _RemoveOp(name=name):

@@ -244,10 +244,11 @@ def _is_torn(data: bytes, offset: int, used: int, number: int, salt: int) -> boo
     for next_offset in range(after, used, 8):
         found = _record(data, next_offset, salt)
         if found is not None and found[1] > number:
-            # A later batch exists, so the invalid record was fully synced and can't be torn.
+            # A later batch exists, so the invalid record had been fully synced and can't be a torn
+            # write.
             return False
-    # An all-zero header is never valid. It can result from a second power loss while a torn tail
-    # was being zeroed.
+    # An all-zero header is never valid. It can result from a second power loss while recovery was
+    # zeroing out a torn write.
     if not data[offset : offset + HEAD_SIZE].strip(b"\0"):
         return True
     length = _length(data, offset, salt)

@@ -171,7 +171,8 @@ def _read(
             raise _corruption_error(name, 56, "the CRC of the previous segment's seal")
         contents = read_segment(segments[name], header.salt)
         if contents.corrupt_at is not None or not contents.batches:
-            # The first batch is synced before the segment is renamed, so it can't be missing.
+            # A valid segment can't be empty, because its first batch is synced before the file is
+            # renamed.
             raise _corruption_error(name, contents.corrupt_at or HEADER_SIZE, "an intact record")
         seal = _seal_crc(header, contents)
         if name != names[-1] and (seal is None or contents.used > contents.end):
@@ -261,8 +262,8 @@ class _LogState:
         elif self._mark is not None and mark.index < self._mark.index:
             return
         elif not self._matches(mark):
-            # The snapshot can be ahead of the WAL, because a member may apply an entry before
-            # writing it.
+            # The snapshot can be ahead of the WAL, because a member may apply a committed entry
+            # before persisting it locally.
             self._entries.clear()
         self._mark = mark
 

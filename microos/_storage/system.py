@@ -116,7 +116,7 @@ class SystemDisk:
         if self._closed:
             return
         self._closed = True
-        # Queue the job before waiting, so that the disk is closed even if we are cancelled.
+        # Queue the job before waiting, so that the disk is closed even if this task is cancelled.
         job = self._thread.begin(self._close_blocking)
         self._thread.stop()
         await job.wait()

@@ -331,8 +331,8 @@ class WriteAheadLog:
                 self._failed = str(error)
             raise
         except OSError as error:
-            # Even ENOSPC is fatal here. The space was preallocated, so the error is unexpected and
-            # leaves the segment in an unknown state.
+            # Even ENOSPC is fatal here. The segment was preallocated, so the error is unexpected
+            # and leaves the file in an unknown state.
             self._failed = f"the disk failed: {error.strerror or error}"
             raise StorageError(
                 f"{self._failed}; writes not yet synced may be lost; restart the node",
@@ -364,7 +364,7 @@ class WriteAheadLog:
             self._last_crc = batch_crc(data[tail.last_start : tail.end])
             self._sequence, self._salt, self._number = tail.sequence, tail.salt, tail.number
             self._offset, self._size = tail.end, tail.size
-        # After a failed directory sync, a visible file name may not be durable.
+        # If an earlier directory fsync failed, a visible directory entry may not be durable yet.
         await self._disk.sync()
         if tail is None:
             await self._use_segment(await self._prepare_segment(1, 0, 0))

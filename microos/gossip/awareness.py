@@ -20,7 +20,8 @@ LATENESS_MIN = 0.001
 
 def lag_floor(lag: float, interval: float, highest: int) -> int:
     """Return the minimum score for an event loop that lags by `lag` seconds."""
-    # The epsilon prevents a lag of exactly `interval / 4` from being rounded down a step.
+    # The epsilon keeps floating-point error from rounding a lag of exactly `interval / 4` down to
+    # zero.
     return min(highest, int(4.0 * lag / interval + 1e-9))
 
 

@@ -410,7 +410,8 @@ class Gossip:
             if entry.boot == boot:
                 self._prober.responded(entry, streamed=True)
             elif entry.node_id == node:
-                # The member has restarted, so evidence against its old process no longer applies.
+                # The member has restarted, so discard the failure evidence for its previous
+                # process.
                 self._prober.drop_evidence(entry.node_id)
                 joining = True
             else:
@@ -461,8 +462,8 @@ class Gossip:
         if not self._state.has_left:
             self._prober.start(now, immediately=True)
         self._state.settle_until = now + interval
-        # End the post-stall grace period early once a ping sent after the stall is acked. That ack
-        # is queued in the socket behind every packet that arrived during the stall.
+        # End the post-stall grace period early once a ping sent after the stall is acknowledged. By
+        # then, every packet that arrived during the stall has been read from the socket.
         self._state.settle_seq = self._state.seq
         self._state.out.emit(diagnostics.GossipStalled(gap))
 

@@ -76,7 +76,7 @@ class StateExchange:
             self._state.out.stream(node_id, JoinRejection("other_cluster"))
             return
         if push.cluster and not self._state.cluster:
-            # Until we know our own cluster ID, adopt the first one that a peer reports. Otherwise,
+            # If our cluster ID isn't known yet, adopt the first ID that a peer reports. Otherwise,
             # we could leak the members of one cluster into another.
             self._state.cluster, self._state.cluster_from = push.cluster, node_id
         if push.join and isinstance(own, AliveUpdate) and own.node_id == node_id:
@@ -85,7 +85,8 @@ class StateExchange:
                 address = holder.address
                 self._state.out.stream(node_id, JoinRejection("name", address.host, address.port))
                 if holder is not self._state.me:
-                    # The name is often held by a crashed earlier instance of the joining node.
+                    # The name is often still held by a previous instance of the joining node that
+                    # crashed.
                     self._prober.investigate(holder, 2, now)
                 return
         self._merge(push.records, sender, node_id, now)
@@ -153,7 +154,7 @@ class StateExchange:
 
     def _records_of(self, entry: MemberEntry) -> Iterator[Record]:
         address = entry.address
-        # Compute the age as of the timer or message currently being handled.
+        # Compute the age relative to the timestamp of the event being processed.
         age = max(0.0, self._state.now - entry.since)
         is_client = CLIENT in entry.labels
         if entry.state is MemberState.DEAD:

@@ -77,7 +77,7 @@ class GracefulLeave:
             return
         asked = {boot: None for boot in self._pings.values() if boot not in self._acks}
         peers = [self._state.table.boots[boot] for boot in asked if boot in self._state.table.boots]
-        # A member that has left in the meantime will never acknowledge.
+        # Skip members that have since left, because they will never acknowledge the announcement.
         peers = [peer for peer in peers if peer.state is not MemberState.LEFT]
         self._announce(peers, now)
 

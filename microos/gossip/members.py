@@ -388,9 +388,9 @@ def _ring_position(node_id: NodeId) -> tuple[int, NodeId]:
 
 
 def _digest_hash(entry: MemberEntry) -> int:
-    # Suspicions are excluded from the digest because each node times them out independently. For
-    # tombstones, only the incarnation and state are hashed, since their other fields aren't worth
-    # repairing.
+    # Suspicions are excluded from the digest because each node expires them independently. For
+    # tombstones, only the incarnation and state are hashed, since differences in the other fields
+    # don't justify an anti-entropy exchange.
     if entry.expiring:
         return 0
     if not entry.is_live:

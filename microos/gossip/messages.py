@@ -312,7 +312,7 @@ decode_datagram: BatchDecoder[DatagramMessage] = BatchDecoder(
 decode_link: Decoder[LinkMessage] = Decoder(LinkMessage)
 
 
-# Results, which the driver passes to `receive` just like messages.
+# I/O results, which the driver passes to `receive` like network messages.
 
 
 class DialCompleted(msgspec.Struct, frozen=True):

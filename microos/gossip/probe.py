@@ -130,7 +130,8 @@ class ProbeSchedule:
             usable: A predicate for whether a member may be probed now.
         """
         slot, self._turn = self._turn, (self._turn + 1) % 3
-        # In a cluster of up to three members, every peer is monitored, so round-robin is enough.
+        # In a cluster of up to three members, every peer is monitored, so round-robin probing is
+        # sufficient.
         if size > 3 and slot < len(monitored) and usable(monitored[slot]):
             return monitored[slot]
         return self._round_robin(usable)

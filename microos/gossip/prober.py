@@ -107,8 +107,8 @@ class Prober:
         return self.schedule.next(monitored, self._state.table.size, usable)
 
     def _open_monitor_links(self, monitored: list[NodeId]) -> None:
-        # Keep a connection open to each monitored member. If its process dies, the operating system
-        # closes the connection and we notice immediately.
+        # Keep a connection open to each monitored member. If the member's process dies, the
+        # operating system closes the connection and we detect the failure immediately.
         for node_id in monitored:
             if node_id not in self.monitor_links:
                 self._state.out.stream(node_id, StreamPing(0))
@@ -151,8 +151,8 @@ class Prober:
                 digest.count,
             ),
         )
-        # Lifeguard's Buddy System: piggyback the accusation on the ping, so that a live suspect can
-        # refute it within one round trip.
+        # Lifeguard's Buddy System: piggyback the suspicion on the ping, so that the suspected
+        # member can refute it within one round trip.
         entry = self._state.table.boots.get(target)
         if entry is not None and entry.state is MemberState.SUSPECT:
             self._state.out.send(address, self._state.accusation(entry))
@@ -235,7 +235,8 @@ class Prober:
             self._state.set_score(entry, ack.score)
         pinged = self.pinged.get(ack.seq)
         if pinged is not None and pinged[0] == sender.boot:
-            # Sample late acks too, so that the timeout adapts to a slow target.
+            # Include late acks in the RTT samples, so that the probe timeout adapts to slow
+            # members.
             del self.pinged[ack.seq]
             if sender.boot not in self.round_trips:
                 put_bounded(self.round_trips, sender.boot, RoundTrips())
@@ -243,7 +244,7 @@ class Prober:
         if (relay := self.relays.get(ack.seq)) is not None and relay.target == sender.boot:
             self._end_relay(ack.seq)
             self._send_ack(relay.seq, relay.requester, now)
-        # Only the probed process itself, or a relay that we asked, can complete a probe.
+        # Only accept an ack from the probe target or from one of the probe's relays.
         probe = self.probes.get(ack.seq)
         if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
             return

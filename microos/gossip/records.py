@@ -100,7 +100,7 @@ class RecordFetcher:
             pull.has_started = True
             self._reserved += pull.size
         self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
-        # If this request times out, all further requests go to the owner.
+        # If this request times out, fall back to fetching the record from its owner.
         pull.source = owner
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
@@ -150,7 +150,8 @@ class RecordFetcher:
         if pull is None or not pull.has_started or pull.hash != part.hash:
             return
         if part.size == 0:
-            # If the owner itself lacks the record, it has replaced it and a new update will follow.
+            # If even the owner can't supply the record, the record has been superseded and a newer
+            # update will follow.
             soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
             self._state.timers.set(("pull", part.node_id), now + soon)
             return

@@ -176,8 +176,8 @@ class GossipState:
         if self.cluster_from is not None and hash not in (0, self.cluster):
             source = self.table.entries.get(self.cluster_from)
             if source is not None and source.boot == boot:
-                # The member whose cluster ID we adopted had only adopted it too, and now reports a
-                # different one.
+                # We adopted our provisional cluster ID from this member, which now reports a
+                # different ID.
                 self.cluster, self.cluster_from = 0, None
         if not hash or not self.cluster or hash == self.cluster:
             self.foreign.pop(boot, None)
@@ -260,8 +260,8 @@ class GossipState:
             # member table by push/pull.
             self.queue.clear()
             return
-        # A periodic tick tries to send every queued item once, whereas an eager flush stops when no
-        # unsent items remain.
+        # A periodic gossip round tries to send every queued update once, whereas an eager flush
+        # stops as soon as all new updates have been sent.
         for number in range(min(PACKETS_MAX, 1 + self.queue.size // self.out.room)):
             if not tick and not self.queue.has_fresh:
                 break
@@ -333,7 +333,7 @@ class GossipState:
         """Record the outcome of a join attempt, reporting each rejection only once."""
         before = self.join_outcomes.get(address)
         if outcome.outcome == "ok" and before is not None and before.node_id == outcome.node_id:
-            return  # The push/pull that follows decides whether we may join.
+            return  # The subsequent push/pull exchange determines whether the join succeeds.
         put_bounded(self.join_outcomes, address, outcome)
         if outcome.is_rejection and (before is None or before.outcome != outcome.outcome):
             reason = outcome.outcome.removeprefix("rejected:")
@@ -376,7 +376,7 @@ class GossipState:
             for e in self.table.entries.values()
             if e is not self.me and e.state is not MemberState.LEFT and e.address.host
         )
-        # Until another member has been discovered, preserve the list from the previous run.
+        # Keep the member list from the previous run until at least one peer has been discovered.
         members = known[:SAVED_MAX] or self.former_members
         self.has_saved_others = bool(members)
         self.out.persist = MemberFile(Incarnation(self.reserved), members)

@@ -76,7 +76,7 @@ class UpdateHandler:
         entry = self._state.table.boots.get(sender.boot)
         if entry is None or entry.is_live:
             return True
-        # A member that is dead or has left may only announce itself.
+        # From a dead or departed member, only accept an `AliveUpdate` about that member itself.
         return isinstance(message, AliveUpdate) and message.node_id == entry.node_id
 
     def is_authentic(self, update: DatagramMessage) -> bool:
@@ -95,7 +95,7 @@ class UpdateHandler:
         else:
             entry = table.boots.get(update.boot)
             if entry is None:
-                return True  # The update will be ignored, because the process is unknown.
+                return True  # Updates for an unknown boot ID are ignored anyway.
             node_id, is_new = entry.node_id, update.version > entry.states.get(update.kind, (0,))[0]
         if is_new and not signer.is_valid(node_id, signed_part(update), update.signature):
             self._state.out.emit(diagnostics.GossipDropped("proof"))
@@ -144,8 +144,8 @@ class UpdateHandler:
             self.on_alive_self(update, sender, now)
             return
         if update.boot == self._state.me.boot:
-            # This update is forged, because it claims our boot ID for another member. Only this
-            # node can detect that, so declare the forged member dead to protect our own entry.
+            # This update is forged, because it assigns our boot ID to another member. No other node
+            # can detect the forgery, so declare that member dead to protect our own entry.
             self.on_dead_or_left(
                 DeadUpdate(update.node_id, update.incarnation, (), EvidenceKind.SILENCE, 0.0),
                 None,
@@ -167,7 +167,8 @@ class UpdateHandler:
             if entry is None:
                 return
         if not entry.overridden_by(update.incarnation, MemberState.ALIVE):
-            # A newer accusation arrived before this update, but its metadata must still be applied.
+            # This update was superseded by a suspicion or death notice, but its metadata must still
+            # be applied.
             self._apply_content(entry, update, sender, now)
             self._state.table.changed(entry)
             if not entry.is_live:
@@ -204,7 +205,8 @@ class UpdateHandler:
             # The member may have lost its member table, or either side may have missed updates.
             self._state.send_buckets(entry.node_id)
         if sender is not None and sender.boot == update.boot and sender.address == update.address:
-            # The member sent this from its own address, so no other member can be listening there.
+            # The update came directly from the advertised address, so no other member can still be
+            # listening on that address.
             for previous in self._state.others_at(entry.address):
                 if previous is not entry:
                     self._prober.connection_refused(previous, now)
@@ -235,7 +237,7 @@ class UpdateHandler:
     ) -> bool:
         """Store a member's metadata, and return whether its name, labels or record changed."""
         if update.boot != entry.boot:
-            # Evidence against the old process does not count against the new one.
+            # Failure evidence for the previous process doesn't apply after a restart.
             if (seq := self._prober.probing.get(entry.node_id)) is not None:
                 self._prober.end_probe(seq)
             self._prober.drop_evidence(entry.node_id)
@@ -263,12 +265,11 @@ class UpdateHandler:
             if update.incarnation > self._state.me.incarnation:
                 self._state.raise_incarnation(update.incarnation + 1, now)
             return
-        # This update comes either from a previous run of this node or from another process with a
-        # copy of its identity. Only a process that is still running will claim the ID a second
-        # time.
+        # This update comes either from a previous run of this node or from another process that
+        # uses the same node ID. Only a running process will claim the ID a second time.
         if update.boot in self._duplicates:
             self._state.out.emit(diagnostics.IdentityConflict(update.boot, update.address))
-            # The handshake decides which of the two processes must exit.
+            # The connection handshake determines which of the two processes must exit.
             wait = self._state.settings.exchange_timeout
             self._state.dial(update.address, None, wait, "evidence", now)
             if now - self._duplicates[update.boot] < self._state.settings.probe_interval:
@@ -317,7 +318,8 @@ class UpdateHandler:
         if by != self._state.me.node_id:
             self._prober.verify(entry, kind, now)
             return
-        # We raised this suspicion, so notify the suspect first and then the nodes that verify it.
+        # This suspicion originated locally, so notify the suspected member first, and then the
+        # members that will verify the suspicion.
         self._state.out.send(entry.address, update)
         if self._state.timers.due_at(("remind", "")) is None:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
@@ -372,7 +374,8 @@ class UpdateHandler:
             later = max(self._state.settle_until, now + self._state.settings.probe_interval)
             self._state.timers.set(("suspect", entry.node_id), later)
         elif suspicion.deadline > now:
-            # An ack has overridden the refused connections and pushed the deadline back.
+            # An ack has invalidated the connection-refused evidence and extended the suspicion
+            # timeout.
             self._state.timers.set(("suspect", entry.node_id), suspicion.deadline)
         else:
             kind = EvidenceKind.REFUSED if suspicion.proven else EvidenceKind.SILENCE
@@ -382,7 +385,7 @@ class UpdateHandler:
         suspicion = self._state.suspicions[entry.node_id]
         accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
         update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
-        # Notify the member first, so that it can refute immediately if it is alive.
+        # Notify the member first, so that it can immediately refute the claim if it is still alive.
         self._state.out.send(entry.address, update)
         self.on_dead_or_left(update, None, now)
 
@@ -517,8 +520,8 @@ class UpdateHandler:
         if update.version <= version:
             return
         if entry is self._state.me:
-            # Only this node may set its own user states, so the update is forged. Supersede it with
-            # a higher version.
+            # Only this node may set its own user state, so the update must be forged. Supersede the
+            # update by publishing a higher version.
             update = self._state.signed(replace(update, version=update.version + 1, body=body))
         entry.states[update.kind] = (update.version, update.body, update.signature)
         self._state.table.changed(entry)
@@ -540,7 +543,8 @@ class UpdateHandler:
             return
         if incarnation >= self._state.me.incarnation:
             self._state.raise_incarnation(incarnation + 1, now)
-            # Rate-limit the health penalty, because a faulty member can accuse us repeatedly.
+            # Rate-limit the local health penalty, because a faulty member could report us as
+            # suspect repeatedly.
             if now - self._accused_at >= self._state.settings.probe_interval:
                 self._accused_at = now
                 self._state.awareness.change(1)

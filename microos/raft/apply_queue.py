@@ -43,7 +43,7 @@ class ApplyQueue:
         if self._log.pending is not None or high <= self.submitted or free <= 0:
             return ()
         entries = self._log.slice(Index(self.submitted + 1), high, bytes_max=free)
-        # An oversized entry has to wait until nothing else is in flight.
+        # Defer an oversized entry until no other entries are in flight.
         if self._bytes and entry_size(entries[0]) > free:
             return ()
         self.submitted = entries[-1].index

@@ -141,7 +141,7 @@ def next_action(view: AutopilotInput) -> ConfigurationChange | LeadershipTransfe
     if 2 * sum(_is_caught_up(view, node_id) for node_id in configuration.voters) <= len(
         configuration.voters
     ):
-        return None  # No change can be committed without a quorum.
+        return None  # Configuration changes can't be committed without a quorum.
     durable_only = any(
         node_id in view.members
         and view.members[node_id].durable
@@ -167,7 +167,7 @@ def _best_successor(view: AutopilotInput, successors: Iterable[NodeId]) -> NodeI
             not _is_eligible(view, node_id),
             regions.get(node_id) != regions.get(view.me),
             -view.progress[node_id].match,
-            node_id < view.me,  # Stops two isolated leaders from alternating forever.
+            node_id < view.me,  # Prevents leadership from bouncing between two isolated nodes.
             node_id,
         )
 
@@ -186,7 +186,7 @@ def _is_isolated(view: AutopilotInput) -> bool:
         if node_id == view.me or member is None or member.state != "alive" or member.linked:
             return False
         silent_since = view.healthy_since if progress is None else progress.last_contact
-        # Give a member that has just rejoined some time to reconnect.
+        # Allow a recently rejoined member a grace period to reconnect.
         unlinked = view.now - max(member.since, silent_since)
         return unlinked >= view.dead_after * STABILIZATION_RATIO
 
@@ -286,7 +286,8 @@ def _voters(view: AutopilotInput) -> ConfigurationChange | None:
     voting = _replace_decommissioned(view)
     if is_stable and voting == list(before):
         voting = _add_voters(view)
-    # A leader without a data directory must first transfer leadership to a better voter.
+    # A leader without persistent storage must transfer leadership to an eligible voter before the
+    # voter set can shrink.
     if (is_stable or len(voting) < len(before)) and _is_eligible(view, view.me):
         voting = _drop_voters(view, voting)
     if is_stable and voting == list(before):
@@ -308,9 +309,9 @@ def _replace_decommissioned(view: AutopilotInput) -> list[NodeId]:
             spare, *_ = (*_best_spares(view, others, 1), node_id)
             voting = [spare if n == node_id else n for n in voting]
     dead = [node_id for node_id in dead if node_id in voting]
-    # Dead voters without a replacement are removed only if that improves fault tolerance. Because
-    # groups of 4 and 5 voters need the same quorum, that means removing one voter from an
-    # even-sized group, or two from an odd-sized group.
+    # Remove dead voters without replacing them only if doing so improves fault tolerance. Groups of
+    # 4 and 5 voters have the same quorum size, so remove one voter from an even-sized group, or two
+    # from an odd-sized group.
     while len(dead) >= (drop := 1 + len(voting) % 2):
         voting = [node_id for node_id in voting if node_id not in dead[:drop]]
         dead = dead[drop:]
@@ -328,8 +329,7 @@ def _add_voters(view: AutopilotInput) -> list[NodeId]:
 def _swap_voter(view: AutopilotInput) -> list[NodeId]:
     """Return the voters with at most one of them swapped for a more suitable learner."""
     voting = list(view.configuration.voters)
-    # The leader is swapped only if it is the sole voter; otherwise it has to transfer leadership
-    # first.
+    # Replace the leader only if it is the sole voter; otherwise, it must transfer leadership first.
     for node_id in [other for other in voting if other != view.me] or voting:
         others = [other for other in voting if other != node_id]
         for spare in _best_spares(view, others, 1, long_lived=True):
@@ -341,7 +341,7 @@ def _swap_voter(view: AutopilotInput) -> list[NodeId]:
 def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     """Return `voting` without its least suitable surplus voters, always keeping the leader."""
     dead = sum(_is_decommissioned(view, node) for node in voting)
-    # Include dead voters in the count, because a failure must not reduce the target size.
+    # Count dead voters too, because a node failure must not reduce the target number of voters.
     excess = len(voting) - voters_for(max(1, _count_eligible(view) + dead), view.desired)
     order = sorted((node for node in voting if node != view.me), reverse=True)
     order.sort(

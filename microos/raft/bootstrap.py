@@ -96,8 +96,8 @@ class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
     """The value accepted with ballot `accepted`."""
 
 
-# Messages. Ballots are valid for only one acceptor list, so every message except `BootstrapChosen`
-# identifies its list.
+# Messages. A ballot is only valid for one acceptor list, so every message except `BootstrapChosen`
+# includes a digest of that list.
 
 
 class BootstrapPrepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -266,12 +266,12 @@ class Bootstrap:
         if state is None or state.acceptors == self._acceptors:
             return state or fresh
         if state.value is not None:
-            # A majority of the old list may have chosen this value, so voting again could create a
-            # second cluster.
+            # A majority of the previous acceptors may have chosen this value, so voting again could
+            # bootstrap a second cluster.
             self._out.diagnostics.append(AcceptorsChanged(state.acceptors, self._acceptors))
             self._acceptor = None
-        # A promise without a value can be discarded, because ballots for the old list are ignored
-        # from now on.
+        # A promise without an accepted value can be discarded, because ballots for the previous
+        # acceptor list are ignored from now on.
         return fresh
 
     # Requests.
@@ -387,8 +387,8 @@ class Bootstrap:
             state = self._state
             self._send(sender, BootstrapPromise(ballot, self._digest, state.accepted, state.value))
         elif ballot == self._state.accepted and message.value != self._state.value:
-            # A proposer that lost its disk may reuse a ballot. Rejecting the ballot forces it to
-            # retry with a higher one, and so to learn the accepted value.
+            # A proposer that lost its persistent state may reuse a ballot. Rejecting the ballot
+            # forces the proposer to retry with a higher one and learn the accepted value.
             self._send(sender, BootstrapReject(ballot, self._digest, ballot))
         elif _is_valid(message.value):
             self._accept(ballot, message.value)
@@ -404,7 +404,7 @@ class Bootstrap:
     def _accept(self, ballot: PaxosBallot, value: InitialCluster) -> None:
         assert ballot >= self._state.promised
         if ballot == self._state.accepted:
-            assert value == self._state.value  # A ballot has one proposer and one value.
+            assert value == self._state.value  # Each ballot proposes at most one value.
             return
         self._state = BootstrapState(self._acceptors, ballot, ballot, value)
         self._out.persist = self._state

@@ -145,8 +145,8 @@ class CompositeMachine:
             RemoteProtocolError: If the entry contains an invalid configuration.
         """
         assert entry.index == self.applied + 1
-        # State machines rely on monotonic time, but a faulty leader can commit an entry with an
-        # earlier timestamp, which every member then has to apply.
+        # Clamp the timestamp. State machines rely on monotonic time, but a faulty leader can commit
+        # an entry with an earlier timestamp, and every member must still apply that entry.
         self.time = max(self.time, entry.time)
         stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
         self.applied = entry.index

@@ -232,7 +232,7 @@ class Raft:
             if was_late or not self._can_campaign():
                 self._timer.rearm(self._now)
                 if not was_late and not self._may_lead(self.id):
-                    self._set_leader(None)  # Observers must not keep following this member.
+                    self._set_leader(None)  # Make observers fail over to another member.
             else:
                 self._start_election()
         self._check_stall()
@@ -422,7 +422,7 @@ class Raft:
     # Terms.
 
     def _step(self, message: Message, sender: NodeId) -> None:
-        # Requests to the leader are valid regardless of the sender's term.
+        # Requests forwarded to the leader are valid regardless of the sender's term.
         match message:
             case ProposeRequest():
                 if self.leadership is not None and self._is_member(sender):
@@ -580,7 +580,8 @@ class Raft:
 
     def _start_election(self) -> None:
         self._set_role(ElectionRole.PRE_CANDIDATE)
-        # Forget the leader, because we would otherwise reject other members' pre-vote requests.
+        # Clear the known leader, because we would otherwise reject other members' pre-vote
+        # requests.
         self._set_leader(None)
         self._emit(diagnostics.BecamePreCandidate(self.term))
         self._tally = VoteTally(Term(self.term + 1), is_pre_vote=True)
@@ -596,7 +597,8 @@ class Raft:
         self._set_leader(None)
         self._emit(diagnostics.BecameCandidate(self.term))
         self._tally = VoteTally(self.term, is_pre_vote=False)
-        # Our own vote counts only once it is durable, so hold the vote requests until then.
+        # Our own vote only counts once it has been persisted, so defer the vote requests until
+        # then.
         self._writes.promise(self.id, VoteResponse(self.term, granted=True))
         request = self._tally.request(self.log, self.commit, force=force)
         for voter in self._other_voters():
@@ -740,9 +742,10 @@ class Raft:
         self._adopt_configuration()
         commit = self.commit
         if not response.reject and self._may_lead(sender):
-            # Entries beyond this append may conflict with the leader's, so don't commit them.
+            # Local entries beyond the appended range may conflict with the leader's log, so don't
+            # commit them.
             self._commit_to(min(message.commit, response.index))
-        # An append that only advanced the commit index needs no response.
+        # Skip the response if the request only advanced the commit index.
         if message.entries or response.reject or self.commit == commit:
             self._writes.promise(sender, response)
 
@@ -827,7 +830,7 @@ class Raft:
         if not self._reads.waiting or self.log.term(self.commit) != self.term:
             return
         self._reads.echo(self.id, self._reads.open_round(self.commit))
-        # Include the learners, so that this round replaces the next regular heartbeat.
+        # Include the learners, so that this read round can replace the next periodic heartbeat.
         self._send_heartbeats(leadership)
         self._confirm_reads()
 
@@ -892,7 +895,8 @@ class Raft:
         for batch in self._writes.persisted(token, self._now):
             if batch.snapshot:
                 self._restored(batch.snapshot)
-            # In a later term, the log may have been truncated and regrown to the same length.
+            # Ignore batches from earlier terms, because the Raft log may since have been truncated
+            # and extended to the same length.
             if batch.term == self.term:
                 self.log.persisted(batch.last, batch.last_term)
         for node_id, message in self._writes.released(token):

@@ -222,7 +222,8 @@ class VoteTally:
         """Return whether `response` belongs to this election."""
         if self.is_pre_vote != isinstance(response, PreVoteResponse):
             return False
-        # A granted pre-vote echoes the requested term, so this filters out stale grants.
+        # A granted pre-vote echoes the requested term, so comparing terms filters out stale
+        # responses.
         return not response.granted or response.term == self.term
 
     def record(self, voter: NodeId, granted: bool) -> None:

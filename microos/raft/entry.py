@@ -115,7 +115,7 @@ class PersistBatch(msgspec.Struct, frozen=True):
     """
 
 
-# Reports from the driver, which passes them to `Raft.receive` just like messages.
+# Completion notifications, which the driver passes to `Raft.receive` like network messages.
 
 
 class BatchPersisted(msgspec.Struct, frozen=True, gc=False):

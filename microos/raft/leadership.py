@@ -70,7 +70,7 @@ class Leadership:
         if self.transferee is not None:
             return ProposalDropped("transfer", self.transferee)
         size = sum(map(len, data))
-        # Accept any batch when nothing is uncommitted. Otherwise, a batch larger than the limit
+        # Waive the size limit when there are no uncommitted entries. Otherwise, an oversized batch
         # could never be appended.
         if self.uncommitted_bytes and (
             self.uncommitted_bytes + size > self._settings.uncommitted_bytes_max
@@ -169,7 +169,7 @@ class Leadership:
             late: How late the timer fired, in seconds.
             now: This member's clock, in seconds.
         """
-        # Extend the deadline by the time we were stalled, during which we could neither send
+        # Extend the deadline by the duration of the stall, during which we could neither send
         # heartbeats nor receive responses.
         self.quorum_deadline += late
         if now < self.quorum_deadline:
@@ -183,7 +183,7 @@ class Leadership:
         self.transferee = None
         return True
 
-    # Transfer and configuration.
+    # Leadership transfer and configuration changes.
 
     def start_transfer(self, to: NodeId, configuration: Configuration, now: float) -> bool:
         """Start a leadership transfer: stop accepting proposals and bring `to` up to date.

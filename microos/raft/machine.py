@@ -141,7 +141,8 @@ class TypedMachine(ABC, Generic[C, R, S]):
         try:
             result = encode(self.execute(self._decode_command(command), session, stamp, events))
         except RemoteProtocolError:
-            # Results are replicated state, so they must not quote msgspec's error message.
+            # Results are replicated and must be deterministic, so don't include msgspec's error
+            # message.
             result = rejected(
                 "RejectedError",
                 "bad_request",

@@ -76,8 +76,8 @@ class PendingWrites:
         changed = state != self.submitted
         self.submitted = state
         self._number += 1
-        # Each batch records the end of the whole log and the current term. If an earlier batch is
-        # invalidated by a truncation or a term change, a later batch therefore still marks its
+        # Each batch records the last log index and the current term. If an earlier batch is
+        # invalidated by a truncation or a term change, a later batch can still mark the surviving
         # entries as durable (see the ABA race described in etcd-io/raft).
         self.batches.append(
             InflightBatch(

@@ -120,14 +120,15 @@ class FollowerProgress:
             return False
         if rejected == self.match:
             # The follower is missing an entry that it appears to have acknowledged. This happens if
-            # another process ran with a copy of its data directory, and so with its node ID.
-            # Without this reset, the follower would receive no entries until the next election.
+            # another process used a copy of the follower's data directory, and therefore the same
+            # node ID. Unless `match` is reset, replication to the follower would stall until the
+            # next election.
             self.match = Index(0)
         self._move_next(max(min(rejected, Index(hint + 1)), Index(self.match + 1)))
         self.paused = False
         return True
 
-    # States.
+    # State transitions.
 
     def become_probe(self) -> None:
         after = (
@@ -154,8 +155,9 @@ class FollowerProgress:
             if count:
                 self.next = Index(last + 1)
                 self.window.add(last, size)
-            # While the window is full, each heartbeat response triggers one empty append.
-            # Otherwise, losing a whole window of messages would block the follower forever.
+            # While the in-flight window is full, each heartbeat response triggers one empty append
+            # request. Otherwise, replication would stall forever if every in-flight message were
+            # lost.
             self.paused = self.window.full
         else:
             assert self.state is ProgressState.PROBE

@@ -151,8 +151,8 @@ class LogReplication:
         if not entries and not empty:
             return None
         if not entries and progress.state is ProgressState.PROBE:
-            # Followers don't respond to an append that only advances the commit index, and a probe
-            # needs a response.
+            # Omit the commit index. A probe requires a response, and followers don't respond to a
+            # request that only advances the commit index.
             commit = Index(0)
         size = sum(map(entry_size, entries))
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
@@ -180,10 +180,11 @@ class LogReplication:
         if response.reject:
             self._rejected(node_id, progress, response)
             return False
-        # A follower cannot have entries that the leader lacks.
+        # Ignore an acknowledgement for an index beyond the end of the leader's log.
         if response.index > self._log.last_index:
             return False
-        # A successful probe switches to the replicate state even if `match` doesn't advance.
+        # A successful probe moves the follower to the `REPLICATE` state even if `match` doesn't
+        # advance.
         is_new = progress.acknowledge(response.index)
         if not is_new and not (
             progress.state is ProgressState.PROBE and response.index == progress.match
@@ -302,8 +303,8 @@ def handle_append(
         AppendEntries, receiver implementation (paper, figure 2).
     """
     if append.previous_index < commit:
-        # A delayed or duplicated message. Committed entries are identical on all members, so there
-        # is nothing to compare.
+        # This message is delayed or duplicated. Committed entries are identical on all members, so
+        # the consistency check can be skipped.
         return AppendResponse(append.term, commit), None
     if log.term(append.previous_index) == append.previous_term:
         cut = log.merge(append.entries, commit)

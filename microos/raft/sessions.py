@@ -208,7 +208,7 @@ class SessionTable:
             return results
         if len(record.results) >= limits.SESSION_WINDOW:
             # Use `UncertainError` rather than `OverloadedError`, because a duplicate of this
-            # command may still be applied later.
+            # command may still be applied.
             return rejected(
                 "UncertainError",
                 "window",

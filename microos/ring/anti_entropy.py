@@ -229,8 +229,9 @@ class AntiEntropy:
         """Adopt another replica's GC watermark if it is higher."""
         fill = self._fills.get(slot)
         if self.replica.store.raise_gc_watermark(slot, gc_watermark) and fill is not None:
-            # Entries between the old and new watermarks may now have been deleted, and the sources
-            # merged so far weren't asked to confirm them.
+            # Entries with versions between the old and new GC watermarks may have been deleted, and
+            # the source replicas merged so far weren't asked to confirm that those entries still
+            # exist.
             fill.counted.clear()
             fill.merged.clear()
             fill.unconfirmed = self._unconfirmed_names(slot)
@@ -278,7 +279,7 @@ class AntiEntropy:
             self._purge_at = now + PURGE_INTERVAL
             self._purge_some(now)
 
-    # Filling.
+    # Filling new replicas.
 
     def _sources(self, slot: int) -> list[ReplicaOwner]:
         """Return the owners that this replica can be filled from."""
@@ -298,7 +299,8 @@ class AntiEntropy:
         if not is_own_source and me in live and len(ring.replica_sets[slot]) == 1:
             live.remove(me)  # The replica being filled can't be its own source.
         needed = min(sources_needed(len(current)), len(live))
-        # Once all live sources are merged there is nothing left to fetch, even if none is in sync.
+        # Once all live source replicas have been merged, there is nothing left to fetch, even if
+        # none of them is in sync.
         enough = len(fill.counted) + is_own_source >= needed
         if not enough and any(o not in fill.merged for o in missing):
             return
@@ -436,7 +438,7 @@ class AntiEntropy:
         self._rate_limit_until += (size - limits.KV_PAGE_BYTES) / self._settings.transfer_rate
         self.bytes_pulled += size
 
-    # Comparing.
+    # Digest comparison.
 
     def _compare_delay(self) -> float:
         """Return the seconds until the next comparison, with ±25% jitter."""
@@ -487,7 +489,7 @@ class AntiEntropy:
             self._busy_slots[slot] = None
             self._transfers.append(SlotPull(self, slot, owner))
 
-    # Handing over.
+    # Slot handover.
 
     def _begin_handover(self, slot: int) -> None:
         """Start handing over a slot that this node no longer owns."""
@@ -505,7 +507,7 @@ class AntiEntropy:
             self._measure_page(self.replica.store.drop(slot), 0)
             self._foreign.pop(slot, None)
 
-    # Purging.
+    # Tombstone garbage collection.
 
     def _purge_some(self, now: float) -> None:
         """Start purging the next few slots that have tombstones."""
@@ -529,8 +531,8 @@ class AntiEntropy:
             or not all(map(self.context.is_up, replica_sets[0]))
         ):
             return
-        # Normally only the first owner initiates a purge. The other owners step in at progressively
-        # higher levels of memory pressure.
+        # Normally, only the slot's primary owner initiates a tombstone purge. The other owners take
+        # over at progressively higher levels of memory pressure.
         rank = replica_sets[0].index(replica.me)
         if rank and pressure <= rank + 1:
             return

@@ -175,7 +175,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             if self.votes.done:
                 self.context.finish(self, self._outcome)
         else:
-            # A replica that isn't in sync may hold entries that were deleted long ago.
+            # An out-of-sync replica may still hold entries that were deleted long ago.
             if response.entry is not None and not code & ReplicaCode.UNSYNCED:
                 self._found[owner] = self._from_wire(response.entry)
             self.votes.add(owner, synced=not code & ReplicaCode.UNSYNCED)
@@ -229,7 +229,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         if self.entry is None:
             self._finish_at_quorum(newest, newest, now)
         elif version in self._tried_ballots:
-            # An earlier attempt succeeded after all.
+            # An earlier attempt at this write turns out to have succeeded.
             self._finish_at_quorum(newest, version_to_int(version), now)
         elif conflict := self._conflict(newest):
             self._finish_at_quorum(
@@ -249,8 +249,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         if newest is None or votes.done:
             self.context.finish(self, outcome)
             return
-        # Rewrite the entry under the current ballot. Under its old ballot, it could reach a quorum
-        # after a later write that never saw it.
+        # Re-propose the entry with the current ballot. With its original ballot, the entry could
+        # reach a quorum after a later write that never observed it.
         renewed_entry = renew_entry(newest, self._ballot)
         self._accept(renewed_entry, renewed_entry if outcome is newest else outcome, now)
 

@@ -524,7 +524,7 @@ class StoreCore:
         number = self._next_number()
         self._deduplicator.begin(request, number)
         if len(self._handles) >= limits.KV_RELAYED_MAX:
-            # Remember the rejection, so that a duplicate of the request can't succeed later.
+            # Cache the rejection, so that a duplicate request can't succeed later.
             self._deduplicator.end(number, error := coordinator_overloaded_error())
             return self._response_for(error)
         self._handles[number] = handle
@@ -588,7 +588,8 @@ class StoreCore:
                 entry = store.get(slot, name, now_ms)
                 if entry is not None:
                     heads.append((name, entry[:HEADER_SIZE]))
-                elif slot in self.replica.synced:  # An out-of-sync replica may receive it later.
+                # On an out-of-sync replica, a missing key may simply not have arrived yet.
+                elif slot in self.replica.synced:
                     heads.append((name, None))
             response = KeyChangesResponse(
                 ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
@@ -866,7 +867,7 @@ class StoreCore:
         """Reschedule an operation's timer to match its `wake_at`."""
         number = operation.number
         if self._operations.get(number) is not operation:
-            return  # The operation has finished, or another one has taken over its number.
+            return  # The operation has finished, or its number was reassigned.
         armed_at = self._armed.get(number)
         if armed_at == operation.wake_at:
             return

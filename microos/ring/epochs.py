@@ -382,7 +382,7 @@ def _decommissioned_by(
     }
 
 
-# Settling slots.
+# Completing slot migrations.
 
 
 def _settle(state: RingState, command: SettleSlots, revision: Revision) -> RingTransition:

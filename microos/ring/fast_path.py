@@ -228,7 +228,7 @@ class FastPathBatcher(Generic[W]):
         batches, self._next_batches = self._next_batches, {}
         context, late_at = self._context, self._context.now + self.response_timeout
         if self._batches:
-            # Keep the deque sorted even though the timeout varies.
+            # Keep the deque sorted by deadline even though the response timeout varies.
             late_at = max(late_at, self._batches[-1].late_at)
         revision, stamp = self._revision, context.stamp()
         for (owner, with_entries), gathered in batches.items():
@@ -341,7 +341,7 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         self._waiting[number] = FastPathRead(
             slot, name, deadline, consistency_one, is_owner, pending
         )
-        # Rotate to spread reads across the owners.
+        # Rotate the starting replica to balance the read load.
         for rotation in range(number, number + pending):
             batch = self._next_batch(
                 others[rotation % len(others)], rotation == number and not is_owner
@@ -468,7 +468,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         if route is None or deadline < context.now + self.response_timeout:
             return False
         if route.is_owner and slot not in context.replica.synced:
-            return False  # The local clock may lag behind already acknowledged versions.
+            return False  # The local version clock may lag behind acknowledged writes.
         needed = _acks_needed(route, consistency_one)
         if needed > len(route.others):
             return False
@@ -488,7 +488,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
     ) -> None:
         waiting, positions = self._waiting, self._context.replica.ring.positions
-        # An owner's clock may lag behind already acknowledged versions if the owner is on a
+        # A replica owner's version clock may lag behind acknowledged writes if the owner uses a
         # different ring revision or one of its replicas is out of sync.
         counts = (
             isinstance(response, MultiWriteResponse)

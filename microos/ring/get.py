@@ -74,8 +74,8 @@ class GetOperation(RingOperation, eq=False):
         """Return the smallest sufficient set of owners to query first, with this node last."""
         me = self.context.me
         others = [owner for owner in up if owner != me]
-        # Rotate to spread reads across the owners, starting after the one that the fast path tried
-        # first (`fast_path.py`).
+        # Rotate the starting replica to balance the read load, beginning after the replica that the
+        # fast path tried first (see `fast_path.py`).
         start = (self.number + 1) % max(1, len(others))
         order = (
             [me, *others[start:], *others[:start]] if me in up else others[start:] + others[:start]
@@ -181,12 +181,13 @@ class GetOperation(RingOperation, eq=False):
         if newest is None or self.consistency_one:
             self.context.finish(self, newest)
             return
-        # An owner with a fast clock may already have replaced an expiring value with its tombstone.
+        # A replica whose clock runs ahead may already have replaced an expiring value with a
+        # tombstone.
         behind = [owner for owner, entry in responses if is_newer(newest, entry)]
         if not behind:
             self.context.finish(self, newest)
             return
-        # Without the repair, the next read could miss this entry.
+        # Perform read repair, because a subsequent read could otherwise miss this entry.
         self._begin_phase()
         self._repairing = newest
         found = self._found
@@ -205,11 +206,12 @@ class GetOperation(RingOperation, eq=False):
         if response.code & ReplicaCode.REJECTED:
             self._yield(now)
         elif response.code & ReplicaCode.NEWER_VERSION and is_conditional(entry):
-            # The newer write may have been decided without seeing the entry being repaired, in
+            # The newer write may have been committed without observing the entry being repaired, in
             # which case that entry never took effect.
             self._yield(now)
         elif response.code & ReplicaCode.TOO_OLD:
-            # Only a Paxos round can tell whether the value has been deleted since it was read.
+            # A Paxos round is required to determine whether the value has been deleted since it was
+            # read.
             self.context.finish(self, UNDECIDED)
         elif response.code & ReplicaCode.FULL:
             self._on_owner_full(owner, now)

@@ -85,7 +85,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         for owner in owners:
             if owner in assignments and owner is not exclude:
                 return owner
-        # Rotate to spread reads across the owners.
+        # Rotate the starting replica to balance the read load.
         start = self.number % len(owners)
         owner = owners[start] if owners[start] is not exclude else owners[start - 1]
         assignments[owner] = [], []
@@ -126,7 +126,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                 continue
             elif heads[index] in (ANY_VERSION, head) and index in entries:
                 entry = entries[index]
-            else:  # The owners disagree, or the entry didn't fit in the page.
+            else:  # The replicas disagree, or the entry didn't fit in the response.
                 continue
             if head == head_of(entry):
                 results[index] = None if entry is None else to_wire(entry, now_ms)

@@ -60,8 +60,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
         return self._has_version and any(owner != self.context.me for owner in self._outstanding)
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
-        # An owner stores the entry even if the slot's owners have changed, although its
-        # acknowledgment then doesn't count toward the quorum.
+        # A replica stores the entry even if slot ownership has changed, but in that case its
+        # acknowledgment doesn't count toward the quorum.
         rejection = response.code & (
             ReplicaCode.FULL | ReplicaCode.WRONG_BOOT | ReplicaCode.TOO_OLD
         )
@@ -71,8 +71,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
     def _begin(self, now: float) -> None:
         self.acks = 0
         replica_sets = self.context.ring.replica_sets[self.slot]
-        # Even while the slot is migrating, clock readings from a quorum of the current owners are
-        # sufficient, because every acknowledged write has reached such a quorum.
+        # Even while the slot is migrating, it is sufficient to read the version clocks of a quorum
+        # of the current owners, because every acknowledged write has reached such a quorum.
         up = self._start_votes(replica_sets if self._has_version else replica_sets[:1])
         if not up or not (self.consistency_one or self.votes.possible):
             self._give_up(now)
@@ -119,7 +119,8 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _is_possible(self) -> bool:
         is_open = bool(self._outstanding or self._to_retry)
-        # Wait for all responses: if every owner is out of memory, nothing was written.
+        # After an out-of-memory rejection, wait for the remaining responses: if every replica
+        # rejects the write, it is known not to have been applied.
         return is_open if self.consistency_one else self.votes.possible or (self._full and is_open)
 
     def _fail(self, now: float) -> None:

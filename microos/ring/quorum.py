@@ -42,7 +42,8 @@ class QuorumTracker:
         Args:
             replica_sets: The slot's replica sets. If there are none, a quorum is impossible.
         """
-        # For speed, votes are bits in the order of `owners`, and each replica set is a bit mask.
+        # For speed, votes and replica sets are stored as bitmasks, with one bit for each item in
+        # `owners`.
         owners = self.owners = distinct_owners(replica_sets)
         """The owners whose votes count, current owners first."""
         if len(replica_sets) == 1:

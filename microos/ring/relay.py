@@ -199,7 +199,8 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         if coordinator is None or not self._outstanding:
             self._begin(now)
             return
-        # A coordinator that responds to other requests is reachable, just busy with this key.
+        # If the coordinator is responding to other requests, it is reachable and merely busy with
+        # this key, so there is no need to forward the request.
         if now >= self.links.responded_at.get(coordinator.node_id, -inf) + self._forward_delay:
             self._forward(coordinator)
         self._wake_by(now + self._forward_delay)
@@ -210,7 +211,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
-            self._to_retry[coordinator] = None  # List it as unresponsive in the error.
+            self._to_retry[coordinator] = None  # Report the coordinator as unresponsive.
         self.context.finish(self, self._no_quorum())
 
 

@@ -104,7 +104,8 @@ class Replica:
         for slot in changed:
             self.ready.pop(slot, None)
         if changed and self._promises:
-            # Discard these slots' promises, since requests based on an older ring are rejected.
+            # Discard the Paxos promises for the changed slots, since requests based on an older
+            # ring revision are rejected anyway.
             changed_slots = dict.fromkeys(changed)
             self._promises = {
                 key: ballot for key, ballot in self._promises.items() if key[0] not in changed_slots
@@ -360,8 +361,8 @@ class Replica:
             return self._respond(ReplicaCode.FULL, now)
         if rejection is not None and rejection[0] == ReplicaCode.TOO_OLD:
             return self._respond(ReplicaCode.REJECTED, now, promised=self.store.gc_watermark(slot))
-        # Accept even if a newer unconditional write is stored: it is ordered after this write and
-        # simply supersedes it.
+        # Accept the proposal even if a newer unconditional write is already stored. The
+        # unconditional write is ordered later and simply supersedes the proposal.
         if promised == ballot:
             self._promises.pop((slot, name), None)
         return self._respond(ReplicaCode.OK, now)

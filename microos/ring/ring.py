@@ -102,7 +102,7 @@ def slots_in(found: bytes) -> Iterator[int]:
         bits ^= low
 
 
-# The snapshot.
+# Ring snapshots.
 
 
 class Ring(msgspec.Struct, frozen=True):

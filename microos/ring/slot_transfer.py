@@ -184,9 +184,9 @@ class SlotPull(SlotTransfer):
         self, response: FetchKeysResponse, listing: ListSlotResponse, now: float
     ) -> None:
         replica = self.anti_entropy.replica
-        # In a settled slot, honor Paxos promises so that anti-entropy can't replicate an undecided
-        # entry to a quorum. While the slot is migrating, its current replica set decides the
-        # outcome.
+        # Unless the slot is migrating, honor Paxos promises so that anti-entropy can't replicate an
+        # uncommitted entry to a quorum. During a migration, the current replica set determines
+        # whether the entry is committed.
         honors_promise = (
             len(replica.ring.replica_sets[self.slot]) == 1 and self.slot in replica.synced
         )
@@ -287,7 +287,8 @@ class SlotHandover(SlotTransfer):
             case ListSlotResponse(code=0):
                 store, now_ms = self.anti_entropy.replica.store, int(now * 1000.0)
                 for name, version in response.names:
-                    # Record only local keys, so that a faulty owner can't exhaust memory.
+                    # Only track keys that exist locally, so that a faulty replica can't exhaust our
+                    # memory.
                     if store.get(self.slot, name, now_ms) is not None:
                         self._owner_versions[name] = version
                 self._gc_watermark = response.gc_watermark

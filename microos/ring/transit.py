@@ -98,7 +98,7 @@ class TransitClock:
         is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
         if is_late_request and any(ttl <= delay for ttl in _ttls(message)):
             return None
-        if delay < 2:  # A single millisecond may be just rounding error.
+        if delay < 2:  # A 1 ms delay may just be a rounding error.
             return message
         aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
         return aged
@@ -115,7 +115,8 @@ def _ttls(message: RingRequest | RingResponse) -> list[int]:
 
 
 def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
-    # `CoordinateRequest` is skipped, because its TTL starts when the coordinator writes the value.
+    # `CoordinateRequest` is skipped, because the TTL only starts when the coordinator writes the
+    # value.
     match message:
         case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse() if (
             message.entry is not None

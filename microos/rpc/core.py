@@ -130,8 +130,8 @@ class RpcConnection:
         """
         self._untaken: dict[int, None] = {}
         """Calls whose last frame will be returned by the next `take`."""
-        # Partial responses don't count toward the node-wide buffer total, because responses to our
-        # own calls are never dropped to shed load.
+        # Partially received responses don't count toward the node-wide buffer limit, because load
+        # shedding never drops responses to outgoing calls.
         self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())
         """Partially received responses. Each one belongs to a call in `_pending`."""
         self._token_names: dict[str, str] = {}
@@ -250,7 +250,7 @@ class RpcConnection:
         queued = self._queued_calls.get(id)
         if self._remove_pending(id) and (queued is None or queued.offset):
             # Cancellations bypass the send queue, because they must reach the callee before the
-            # next call that reuses this call's slot.
+            # next call that reuses this call's concurrency slot.
             self._emit(CancelFrame(id, reason))
 
     def is_queued(self, id: int) -> bool:
@@ -485,8 +485,8 @@ class RpcConnection:
                 )
             else:
                 self.cancel(id, CancelReason.DEADLINE)
-                # The router adds the endpoint, node and timeout to this message, since they aren't
-                # available at this layer.
+                # The router adds the endpoint, node ID and timeout to the error message, since they
+                # aren't available at this layer.
                 error = UncertainError(
                     "no response arrived before the deadline; the call may have been executed, "
                     "so retry it only if it is idempotent",
@@ -588,7 +588,7 @@ class RpcConnection:
                 self._reject(id, lane, _too_large(f"arguments of {frame.endpoint}", frame.size))
                 return
             self._partial_calls.begin(frame)
-        # This is later than the caller's own deadline by roughly the network latency.
+        # The local deadline is later than the caller's by roughly the one-way network latency.
         deadline = now + frame.budget_ms / 1000.0 if frame.budget_ms < FOREVER_MS else inf
         self._running_lanes[id] = lane
         lane.running += 1
@@ -616,7 +616,7 @@ class RpcConnection:
         )
         if not self._peer_clock.is_prompt(call, deadline):
             now_ms = int(now * 1000.0)
-            # Calls that arrive together share one clock request.
+            # Calls that arrive in the same millisecond share a single `ClockRequest`.
             if not self._held or now_ms != self._requested_ms:
                 self._requested_ms = now_ms
                 self._emit(ClockRequest(now_ms))

@@ -46,7 +46,7 @@ INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> FailureFrame:
     """Return the frame that reports `error` to the caller of call `id`."""
     _, *chain = _causes(error)
-    del chain[CAUSES_MAX - 1 : -1]  # Keep the root cause, since retries depend on it.
+    del chain[CAUSES_MAX - 1 : -1]  # Keep the root cause, which determines retry behavior.
     room = FACTS_BYTES // (len(chain) + 1)
     causes = [_pack(cause, room - CAUSE_MESSAGE_BYTES, CAUSE_MESSAGE_BYTES) for cause in chain]
     return FailureFrame(id, load, causes=causes, **asdict(_pack(error, room, MESSAGE_BYTES)))

@@ -98,7 +98,8 @@ class OutgoingMessage:
         self.offset = 0
         """The number of body bytes sent so far."""
         # Large bodies use a separate queue to avoid head-of-line blocking. All application lanes
-        # share that queue, which limits the number of partial bodies that the peer has to buffer.
+        # share that queue, which limits the number of partially received bodies that the peer must
+        # buffer.
         self.queue: CallLane | str = lane.endpoint if len(body) > limits.RPC_CHUNK else lane
 
 

@@ -67,9 +67,9 @@ class PeerClock:
     def synchronize(self, response: ClockResponse, now: float) -> None:
         """Update the offset from a reading of the caller's clock."""
         requested, sent = response.requested_ms / 1000.0, response.sent_ms / 1000.0
-        # The true offset lies between `requested - sent` and `now - sent`. We use the upper bound,
-        # so that calls never expire early. After a slow round trip, however, we keep the previous
-        # estimate if it lies in that range, because it is more accurate.
+        # The true clock offset lies between `requested - sent` and `now - sent`. Use the upper
+        # bound, so that calls never expire early. After a slow round trip, however, the previous
+        # estimate is more accurate, so keep it if it lies within that range.
         if (
             now - requested <= ROUND_TRIP_MAX
             or not requested - TOLERANCE <= self._offset + sent <= now

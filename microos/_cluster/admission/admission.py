@@ -192,8 +192,8 @@ class AdmissionController:
         """
         current = self.registry.remaining()
         found = [node_id for node_id, member in current.items() if name in (node_id, member.name)]
-        # A machine that rejoined after log corruption is registered under several IDs with the same
-        # key.
+        # A machine that rejoined after its Raft log was corrupted is registered under several node
+        # IDs that share one public key.
         if len({current[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
@@ -244,7 +244,9 @@ class AdmissionController:
                 return
             except ConflictError as error:
                 if error.reason != "version" or self._clock.now() >= deadline:
-                    raise  # A version conflict only means that a machine has just joined.
+                    # A version conflict is retryable: it only means that a node joined
+                    # concurrently.
+                    raise
 
     def _new_key(self) -> bytes:
         """Generate a random key whose ID doesn't collide with any current key."""
@@ -338,9 +340,7 @@ class AdmissionController:
             had_leader = self._has_leader_contact()
             me = self.keys.members.get(self._node)
             if had_leader and me is not None and not me.revoked:
-                self.keys.admission_error = (
-                    ""  # Any earlier rejection came from a member with a stale registry.
-                )
+                self.keys.admission_error = ""  # Earlier rejections were based on a stale registry.
             with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
                 await self._awake.wait()
 
@@ -428,8 +428,8 @@ class AdmissionController:
                     POLL_INTERVAL / 2,
                 )
             except UnauthorizedError as error:
-                # `unauthenticated` means that we don't trust the peer's key, which is normal if it
-                # joined recently.
+                # `unauthenticated` means that we don't trust the peer's key yet, which is expected
+                # if the peer joined recently.
                 if error.reason != "unauthenticated":
                     self.keys.admission_error = str(error)
             except UnavailableError:
@@ -437,7 +437,7 @@ class AdmissionController:
             else:
                 current = self.keys.credentials.cluster
                 # Compare key numbers too, because a revoked member could have sent us the latest
-                # registry while withholding the new key.
+                # registry while withholding the rotated key.
                 if (cluster.changes, cluster.number) > (current.changes, current.number):
                     self.keys.admission_error = ""
                     self.keys.adopt(cluster)

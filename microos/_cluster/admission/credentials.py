@@ -193,7 +193,7 @@ def admission_tls(
     runtime: Runtime, label: str, node_id: NodeId, private: bytes
 ) -> TlsSessionFactory:
     """Return a TLS context whose certificates only prove possession of a private key."""
-    from microos._net.tls import TlsContext  # Loads OpenSSL.
+    from microos._net.tls import TlsContext  # Imported lazily because it loads OpenSSL.
 
     known = hashlib.sha256(b"microos admission 1" + label.encode()).digest()
     keyring = Keyring((known,), label)

@@ -167,7 +167,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         outcome = super().apply(session, command, stamp)
         if not outcome.events:
             return outcome
-        # End the sessions of revoked members, whose pending commands could still create tokens.
+        # Terminate the sessions of revoked members, so that their pending commands can't create
+        # join tokens.
         revoked = tuple(node_id for node_id, member in self.members.items() if member.revoked)
         return msgspec.structs.replace(outcome, revoked=revoked)
 
@@ -293,8 +294,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         assert len(self.members) <= limits.REGISTERED_MAX
         assert len(self.tokens) <= limits.JOIN_TOKENS_MAX
         assert bool(self.key_number) == bool(self.members)
-        # Members that joined after the last rotation received the key on admission, so they have no
-        # entry in `copies`.
+        # Members that joined after the last key rotation received the key on admission, so they
+        # don't appear in `copies`.
         assert self.copies.keys() <= self.members.keys()
         assert all(token.uses >= 0 for token in self.tokens.values())
 

@@ -117,7 +117,7 @@ class CallDriver:
         here.linked = there.linked = True
         self._peers[me] = here
 
-    # Serving.
+    # Endpoint registration.
 
     def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
         """Register the handler for `endpoint`. It may block without delaying other calls.
@@ -139,7 +139,7 @@ class CallDriver:
         assert endpoint not in self._inline
         self._inline[endpoint] = handler
 
-    # Calling.
+    # Outgoing calls.
 
     def post(
         self,
@@ -263,7 +263,7 @@ class CallDriver:
         )
         return waiter.wait(cancel)
 
-    # Links.
+    # Link events.
 
     def receive(self, node_id: NodeId, boot: BootId, bodies: list[bytes]) -> None:
         """Process a batch of incoming frames, and send any inline responses as a single batch.
@@ -346,8 +346,8 @@ class CallDriver:
         """Return the `CallPeer` for a process, failing any calls made before its node restarted."""
         peer = self._peers.get(node_id)
         if peer is not None and peer.boot is not None and peer.boot != boot:
-            # Remove the old peer first. Failure callbacks may call the node again, and a call added
-            # to the old peer would never complete or time out.
+            # Remove the stale peer first. Failure callbacks may issue new calls to the same node,
+            # and a call queued on the stale peer would never complete or time out.
             del self._peers[node_id]
             peer.connection.end()
             self._pump(peer)
@@ -357,7 +357,7 @@ class CallDriver:
         peer.boot = boot
         return peer
 
-    # Pumping connections.
+    # Connection I/O.
 
     def _pump(self, peer: CallPeer) -> None:
         """Execute a connection's pending effects until none remain.
@@ -444,14 +444,14 @@ class CallDriver:
                     scope.cancel()
                 reader = peer.readers.pop(event.id, None)
                 if reader is not None:
-                    # A shielded handler won't see the cancellation.
+                    # Shielded handlers aren't cancelled, so fail the input stream explicitly.
                     reader.end(_caller_disconnected(event.id))
 
     def _pump_soon(self, peer: CallPeer) -> None:
         """Pump the connection now or, under load, at the end of this event loop iteration."""
         peer.gathered += 1
-        # Include `gathered`: a finished handler is no longer in `scopes`, but its call is in flight
-        # until the response is sent.
+        # Include `gathered`, because a call is removed from `scopes` when its handler returns but
+        # remains in flight until the response is sent.
         in_flight = len(peer.waiting) + len(peer.scopes) + peer.gathered
         if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)

@@ -73,7 +73,7 @@ class HandlerSupervisor:
         """
         if self.draining or self.workers is None:
             raise self.rejection(endpoint)
-        call = CallArrived(0, endpoint, b"", inf, 1, None)  # Real calls never have ID 0.
+        call = CallArrived(0, endpoint, b"", inf, 1, None)  # ID 0 is reserved for internal use.
         self.workers.start(self._handle, self._nobody, call, handler)
 
     @property
@@ -90,7 +90,7 @@ class HandlerSupervisor:
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
         started = self._clock.now()
-        # If the process stalled, this task can run before the alarm that expires the call.
+        # If the process was stalled, this task can run before the call's deadline timer fires.
         if call.id in peer.scopes and started < call.deadline:
             if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
                 del peer.scopes[call.id]

@@ -178,7 +178,7 @@ class ItemSender:
             self._end_is_sent = False
             self._all_arrived.set()
         if self._all_arrived.is_set():
-            # The stream is complete, so only the main call's response remains to be sent.
+            # The stream is complete; only the call's final response remains to be sent.
             return None
         if not (self._waiting or self._has_ended):
             self._respond = respond
@@ -299,7 +299,7 @@ class ItemReceiver(Handle, Generic[T]):
             self._is_over, self._error = True, error
             self._changed.unpark_all()
 
-    # Reading.
+    # Iteration.
 
     def __aiter__(self) -> ItemReceiver[T]:
         return self
@@ -376,11 +376,12 @@ class ItemReceiver(Handle, Generic[T]):
     def _fail(self, error: MicroosError) -> None:
         """Raise `error` in the reader once it has consumed the buffered items."""
         if self._at_caller:
-            self._end_call(error)  # The call's outcome ends the stream, unless it is retried.
+            # Failing the call also closes the stream, unless the call is retried.
+            self._end_call(error)
         else:
             self.end(error)
 
-    # Pulling.
+    # Pull requests.
 
     def _request(self) -> None:
         if self._pull is not None:

@@ -64,7 +64,7 @@ class TaskPool:
                             # while the worker is idle.
                             await self._run(scope, *self._jobs.popleft())
                             if scope.cancel_called:
-                                break  # The next job needs a fresh scope.
+                                break  # A cancelled scope can't be reused for the next job.
                         elif len(self._idle) < IDLE_MAX:
                             await self._wait()
                         else:

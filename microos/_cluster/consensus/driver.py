@@ -232,7 +232,7 @@ class RaftDriver:
         while self.storage.status != "failed":
             if self._is_turn_due:
                 self._take_turn()
-                if self._is_turn_due:  # Applying a large backlog takes many turns.
+                if self._is_turn_due:  # A large backlog is applied over several iterations.
                     await trio.lowlevel.checkpoint()
             elif self._announcements and not self._has_woken_callers:
                 self.announce()
@@ -276,14 +276,15 @@ class RaftDriver:
         for node_id, message in announcements.items():
             self._dispatch(node_id, message)
 
-    # One turn.
+    # A single iteration of the driver loop.
 
     def turn(self) -> None:
         """Process the inbox and any expired timers, and carry out the effects."""
         now = self._clock.now()
         self.inbox.drain(now)
         if self.storage.compaction is not None:
-            # Compact only now, once the core has been notified that the entries are applied.
+            # Defer compaction until this point, when the Raft core has been notified that the
+            # entries were applied.
             self.storage.compact()
         self.requests.propose(now)
         self.requests.retry_reads(now)
@@ -301,7 +302,8 @@ class RaftDriver:
             self._persist(effects.persist)
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
-                # Probes carry no commit index and can't be deferred: the leader needs the response.
+                # Replication probes carry no commit index and must not be deferred, because the
+                # leader is waiting for the response.
                 if effects.committed and message.commit and not message.entries:
                     self._announcements[node_id] = message
                     continue
@@ -332,7 +334,8 @@ class RaftDriver:
         if isinstance(message, InstallSnapshot):
             self._nursery.start_soon(self._transfer, node_id, message)
             return
-        if message != self._last_sent[0]:  # Consecutive followers often get identical messages.
+        # Cache the encoding, because followers are often sent identical messages.
+        if message != self._last_sent[0]:
             self._last_sent = message, pack_for_epoch(self._machines.epoch, encode(message))
         if not self._send(node_id, Channel.RAFT, self._last_sent[1]):
             self.inbox.post(PeerUnreachable(node_id))

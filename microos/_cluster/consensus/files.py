@@ -139,8 +139,8 @@ class NodeFiles:
 
     async def join(self, cluster: InitialCluster) -> OpenLog:
         """Record that this node now belongs to `cluster`, and open its log."""
-        # Write the cluster file before the identity, so that a crash in between can't lose the list
-        # of initial voters.
+        # Write the cluster file before the identity file, so that the initial voter set survives a
+        # crash between the two writes.
         await write_small(self._disk, CLUSTER_FILE, encode(cluster))
         self.identity = msgspec.structs.replace(
             self.identity, cluster=cluster.id, epoch=cluster.epoch

@@ -130,7 +130,7 @@ class MemberGroup:
     async def run(self) -> None:
         """Participate in the Raft group until cancelled, or until this node's storage fails."""
         async with trio.open_nursery() as nursery:
-            # A sole voter becomes leader immediately, so the sessions' nursery must exist first.
+            # A sole voter becomes leader immediately, so the session manager must be started first.
             await nursery.start(self.sessions.run)
             nursery.start_soon(self._autopilot.run)
             await self.consensus.run()
@@ -149,8 +149,8 @@ class MemberGroup:
                     await self._requests.barrier(self._clock.now() + timeout)
                 except NoQuorumError:
                     continue
-                # If this node was offline for a long time, the entries it just applied may have
-                # removed it from the group.
+                # If this node was offline for a long time, the newly applied entries may have
+                # removed it from the Raft group.
                 if self._is_member():
                     return
             else:
@@ -218,7 +218,8 @@ class MemberGroup:
         parts.members.adverts.set_writable(storage == "ok")
         if storage == "full":
             parts.telemetry.emit("node", DiskFull(self.reason()))
-        elif storage == "ok":  # `RaftRole` reports a failure once the group's tasks have exited.
+        # Storage failures are reported by `RaftRole` after the group's tasks have exited.
+        elif storage == "ok":
             parts.telemetry.emit("node", DiskWritable())
 
     def _explain_unavailability(self, leader: NodeId | None, configuration: Configuration) -> str:

@@ -62,7 +62,7 @@ class RaftInbox:
             self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
         self._heard[sender] = self._clock.now()
         if isinstance(message, InstallSnapshot):
-            return  # `RaftDriver` posts it once the snapshot's data has arrived.
+            return  # `RaftDriver` enqueues this message once the snapshot transfer is complete.
         if isinstance(message, HeartbeatResponse | AppendResponse):
             self.deliver(message, sender)
         else:

@@ -44,8 +44,8 @@ class LeaderWatch:
         if address is None:
             return
         result = await self._links.dial(address, lost.node_id, REDIAL_TIMEOUT)
-        # Finding a different node at that address is inconclusive, because addresses can be
-        # reassigned or translated by NAT.
+        # A different node ID at the leader's address doesn't prove that the leader has exited,
+        # because addresses can be reassigned or translated by NAT.
         has_restarted = result.node_id == lost.node_id and result.boot != lost.boot
         if result.outcome == "refused" or has_restarted:
             others = [v for v in all_voters(self._log.configuration) if v != lost.node_id]

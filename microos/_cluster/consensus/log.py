@@ -112,8 +112,8 @@ class ReplicatedLog:
             sessions = (await self.wait_joined(deadline)).sessions
             if session is None:
                 session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
-            # Clients and observers don't write to a local log, and may be unable to reach the
-            # leader directly.
+            # Clients and observers have no local Raft log, and may be unable to reach the leader
+            # directly.
             at_leader = at_leader and self.is_local
             return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
 
@@ -126,7 +126,7 @@ class ReplicatedLog:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
         deadline = self._clock.now() + timeout
-        # A hung process must not reacquire the leases that expired because of the hang.
+        # An unresponsive process must not reacquire expired leases until it has recovered.
         with self._clock.timeout_at(deadline) as scope:
             await self._local.runtime.loop.wait_responsive()
         if scope.cancelled_caught:
@@ -195,7 +195,7 @@ class ReplicatedLog:
             raise UnavailableError(f"node {self._local.name!r} has no replica of the log; {advice}")
         return group
 
-    # This node's role in the group.
+    # This node's role in the Raft group.
 
     @property
     def is_local(self) -> bool:

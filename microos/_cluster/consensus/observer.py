@@ -175,8 +175,8 @@ class ClientGroup:
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source = None
-                # A node that is joining the Raft group still needs the leader's ID to renew its
-                # sessions.
+                # A node that is joining the Raft group still needs the leader's ID for session
+                # keep-alives.
                 if not self._is_added:
                     self.leader = None
                 if self._full_snapshot is not None and self._begin_log is not None:
@@ -205,8 +205,8 @@ class ClientGroup:
         Raises:
             MicroosError: If the feed fails.
         """
-        # The stream has no timeout, because its first message can be very large, so probe the
-        # member first.
+        # Probe the member first. The stream itself has no timeout, because its first message can be
+        # very large.
         started = self._clock.now()
         await self._calls.attempt(member, PROBE, b"", started + MEMBER_TIMEOUT)
         feed = ItemReceiver[FeedResponse](
@@ -338,7 +338,7 @@ class ClientGroup:
         """Wake `run` if it is waiting for a member to follow."""
         self._members_changed.set()
 
-    # The interface that `SessionManager` and `ReplicatedLog` use.
+    # The interface used by `SessionManager` and `ReplicatedLog`.
 
     @property
     def election_timeout(self) -> float:
@@ -377,8 +377,8 @@ class ClientGroup:
                     and len(self._members.with_log()) > 1
                 ):
                     full.append(member)
-                    following.cancel()  # This member's disk is full, so follow another one.
-                elif not is_sent:  # Once sent, an earlier attempt may still commit.
+                    following.cancel()  # The member's disk is full, so fail over to another.
+                elif not is_sent:  # An earlier attempt that was sent may still commit.
                     raise
             if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                 if is_sent:
@@ -421,9 +421,9 @@ class ClientGroup:
             until = min(deadline, give_up_at)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
         except MicroosError as error:
-            # Don't blame the member if the call timed out in this node's own queue.
+            # Don't fail over if the call timed out in the local send queue.
             if self._clock.now() >= give_up_at and not isinstance(error, OverloadedError):
-                following.cancel()  # This member is unresponsive, so follow another one.
+                following.cancel()  # The member is unresponsive, so fail over to another.
             raise
         finally:
             self._in_flight -= 1
@@ -439,7 +439,7 @@ class ClientGroup:
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
-                following.cancel()  # This member is lagging, so follow another one.
+                following.cancel()  # The member is lagging, so fail over to another.
                 give_up_at = inf
         return True
 

@@ -145,7 +145,7 @@ class QuorumProbe:
             else:
                 await self._clock.sleep_until(started + BARRIER_TIMEOUT)
             nursery.cancel_scope.cancel()
-        # If this process itself was stalled, the responses may still be in its socket buffers.
+        # If the local process was stalled, unread responses may still be in the socket buffers.
         return is_confirmed or self._clock.now() > started + self._timeout + BARRIER_TIMEOUT
 
     async def ping(self, nodes: Collection[NodeId]) -> dict[NodeId, QuorumPong]:

@@ -103,7 +103,7 @@ class RaftRequests:
             )
         key = (command.session, command.sequence)
         await self.capacity.acquire(deadline)
-        if key in self.commands:  # Commands forwarded by other nodes arrive here too.
+        if key in self.commands:  # This also covers commands forwarded by other nodes.
             self.capacity.release()
             raise RejectedError(f"command {key} is already pending; use a new sequence number")
         done = trio.Event()
@@ -147,7 +147,7 @@ class RaftRequests:
                 await done.wait()
         finally:
             self.reads.pop(read.context, None)
-        # `done` is also set when this member stops, possibly before it has applied the index.
+        # `done` is also set on shutdown, possibly before the read index has been applied.
         if not done.is_set() or read.index is None or read.index > self._machines.applied:
             raise NoQuorumError(f"not confirmed by a majority: {self.reason()}")
         return read.index
@@ -185,7 +185,7 @@ class RaftRequests:
             return self._storage.failure
         return self._explain_unavailability(self._raft.leader, self._machines.configuration)
 
-    # The driver's interface.
+    # The interface used by `RaftDriver`.
 
     def next_retry(self, due: float) -> float:
         """Return when the next request must be resent, or `due` if that is earlier."""

@@ -166,12 +166,13 @@ class RaftRole:
         open_next = epochs.open_next
         if open_next is None:
             return None if has_room else await self._observe(group)
-        self._log.caught_up.set()  # Wakes the waiters, which then wait for the next epoch.
+        # Wake blocked tasks, so that they wait for the next epoch instead.
+        self._log.caught_up.set()
         self._use(None)
         self._log.joined, self._log.caught_up = trio.Event(), trio.Event()
         epochs.ended.set()
         await self._streamer.end()
-        group.sessions.end()  # The sessions only existed in the previous epoch's log.
+        group.sessions.end()  # Sessions don't carry over to the next epoch.
         await group.consensus.end()
         return await self._open(open_next)
 
@@ -198,8 +199,8 @@ class RaftRole:
             if group.consensus.has_active_leader and self._local.node_id in configuration.members():
                 continue
             able = self._members.with_log()
-            # Prefer asking a voter, so that a faulty non-voter can't evict other nodes from the
-            # group.
+            # Prefer querying a voter, so that a faulty non-voter can't evict other nodes from the
+            # Raft group.
             able = [node_id for node_id in able if node_id in all_voters(configuration)] or able
             if not able:
                 continue
@@ -254,7 +255,7 @@ class RaftRole:
         await former.consensus.end()
         for machine in registry.all:
             if machine.number in registry.members_only:
-                machine.restore(b"")  # Frees the memory.
+                machine.restore(b"")  # Reset the state machine to release its memory.
                 registry.dispatch(machine.number, MachineRestored(Index(0)))
         await self._follow(group)
         return None if log is None else await self.replay(log)
@@ -280,7 +281,7 @@ class RaftRole:
     # Shared by all roles.
 
     async def _become_ready(self, group: MemberGroup | ClientGroup) -> None:
-        if self._log.caught_up.is_set():  # Only the role has changed.
+        if self._log.caught_up.is_set():  # This is a role change rather than startup.
             return
         await group.wait_caught_up()
         with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):

@@ -101,7 +101,8 @@ class SessionExpiry:
                     self._deadlines_moved.set()
             case SessionChanged(session):
                 self._unsettled.pop(session, None)
-                # The leader ignored this session's deadline while its update was pending.
+                # Recheck the deadlines, because a session can't expire while an update to it is
+                # pending.
                 self._deadlines_moved.set()
             case SessionEnded(session):
                 self._deadlines.pop(session, None)
@@ -137,8 +138,8 @@ class SessionExpiry:
         while self._consensus.leads(term):
             await self._sleep_until_due()
             if (self._due() or self._silent()) and await self._confirm(term):
-                # Recompute both lists, because sessions may have been renewed during the
-                # confirmation.
+                # Recompute both lists, because sessions may have been renewed while leadership was
+                # being confirmed.
                 self._expire(self._due())
                 self._checkpoint(self._silent())
         if self._term == term:
@@ -163,7 +164,8 @@ class SessionExpiry:
             for id, info in known.items()
             if info.checkpoint is None and id in self._deadlines and id not in self._unsettled
         ]
-        # Cap the sleep, so that we notice a loss of leadership even if no deadline is pending.
+        # Cap the sleep duration, so that we detect loss of leadership even if no session is due to
+        # expire.
         far = self._clock.now() + 10 * self._settings.election_timeout_max
         at = min([far, *ends, *silences])
         self._deadlines_moved = trio.Event()
@@ -171,7 +173,8 @@ class SessionExpiry:
             await self._deadlines_moved.wait()
         late = self._clock.now() - at
         if late > self._settings.heartbeat_interval:
-            # This process was suspended, so keep-alives may be sitting in its socket buffers.
+            # The process was suspended, so extend the deadlines: unread keep-alives may still be in
+            # the socket buffers.
             for id in self._deadlines:
                 self._deadlines[id] += late
 

@@ -399,7 +399,7 @@ class SessionManager:
             case KeepAliveResponse() if sender == leader and message.origin != self._node:
                 self._forward(message, message.origin, origin=NodeId(""))
             case _:
-                pass  # The sessions' owner will retry.
+                pass  # The session owner will resend the keep-alive.
 
     def _forward(
         self, message: KeepAliveRequest | KeepAliveResponse, to: NodeId, origin: NodeId

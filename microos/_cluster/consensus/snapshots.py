@@ -193,7 +193,8 @@ class SnapshotTransfers:
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
             return
         if piece.offset != len(incoming.data):
-            return  # A dropped connection lost an earlier piece, so let the sender time out.
+            # An earlier chunk was lost when the connection dropped; let the sender time out.
+            return
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None
             raise RemoteProtocolError(

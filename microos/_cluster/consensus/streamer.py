@@ -106,7 +106,7 @@ class StateStreamer:
         return encode(self._last_client_entry(group))
 
     async def _probe(self, call: IncomingCall) -> bytes:
-        # Time out before the client does, so that it receives a meaningful error.
+        # Time out before the client does, so that the client receives a descriptive error.
         deadline = call.deadline - MEMBER_TIMEOUT / 8
         group = await self._log.wait_member(deadline)
         now = self._clock.now()
@@ -126,7 +126,8 @@ class StateStreamer:
         follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
         if follow.needs_all:
-            # The new member's log must include every entry that it acknowledged in the past.
+            # The rejoining member's Raft log must include every entry that it previously
+            # acknowledged.
             await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
@@ -171,7 +172,7 @@ class StateStreamer:
         """Yield the messages after `position`, each paired with the resulting stream position."""
         log, applied = group.consensus.raft.log, group.machines.applied
         if not position or position + 1 < log.first_index:
-            # The entries are no longer in memory.
+            # The requested entries are no longer in memory, so send a snapshot instead.
             snapshot = self._snapshot_after(position, group.machines, log.first_index)
             for chunk in self._chunks(snapshot):
                 yield chunk, snapshot.index if chunk.is_last else position
@@ -215,7 +216,7 @@ class StateStreamer:
         return newest
 
     def _concerns_clients(self, entry: RaftEntry) -> bool:
-        # The first element of an encoded `LogCommand` is its machine number.
+        # The first element of an encoded `LogCommand` is the state machine number.
         return entry.kind != EntryKind.COMMAND or entry.data[1] not in self._members_only
 
     def _for_client(self, entry: RaftEntry) -> RaftEntry:

@@ -103,7 +103,7 @@ class EpochMonitor:
                 except MicroosError:
                     continue
                 if found.id == ours.id and 0 < found.epoch - ours.epoch <= SKIPPED_EPOCHS_MAX:
-                    # The node that started the epoch is its only initial voter.
+                    # The node that started the new epoch is the only initial voter.
                     self._end(partial(self._files.join, InitialCluster(found.id, found.epoch)))
                     return
 

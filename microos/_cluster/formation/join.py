@@ -113,7 +113,8 @@ class ClusterFinder:
             return single_node_cluster(self._node, self._runtime.entropy(16))
         found: list[InitialCluster] = []
         if not self.seeds.resolved.is_set():
-            # All nodes must use the same list of acceptors, so wait until all names are resolved.
+            # All nodes must use the same acceptor list, so wait until every seed hostname has been
+            # resolved.
             async with trio.open_nursery() as nursery:
 
                 async def listen() -> None:
@@ -178,8 +179,7 @@ class ClusterFinder:
         }
         by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
         durable = [node_id for node_id in live.values() if group[node_id].durable]
-        # Only the acceptors are told the initial voter set, so it must include at least one of
-        # them.
+        # Only the acceptors learn the initial voter set, so at least one voter must be an acceptor.
         has_durable_acceptor = any(node_id in durable for node_id in by_acceptor.values())
         return by_acceptor, durable if has_durable_acceptor else list(live.values())
 
@@ -188,8 +188,8 @@ class ClusterFinder:
         if self.bootstrapper is None:
             return
         if announced := Counter(self._announced().values()):
-            # Choose the most commonly announced cluster, because a faulty member may announce a
-            # wrong one.
+            # Choose the most frequently advertised cluster ID, because a faulty member may
+            # advertise an incorrect one.
             [(found, _)] = announced.most_common(1)
             self.bootstrapper.cluster_found(found)
         self.bootstrapper.members_changed()

@@ -118,7 +118,8 @@ def replay_all(
             try:
                 state.apply(entry)
             except Exception as error:
-                # The failed entry may have been partly applied, so start over without it.
+                # The failed entry may have been partially applied, so restart the replay and skip
+                # it.
                 skipped[entry.index] = _skipped_entry(entry, error, machines)
                 break
         else:

@@ -113,7 +113,8 @@ class MemberDirectory:
     def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
         """Update the seed and sibling worker addresses that gossip uses to join the cluster."""
         others = [address for address in added if address != self._local.address]
-        # Joining would announce a departing node as alive again.
+        # Don't contact seeds during shutdown, because joining would announce this node as alive
+        # again.
         if (others or removed) and not self.is_departing:
             self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
 

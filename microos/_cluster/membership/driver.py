@@ -195,7 +195,7 @@ class GossipDriver:
     def turn(self) -> None:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
-            return  # Before startup, effects accumulate until the first turn.
+            return  # Effects are buffered until the driver starts.
         self.core.wake(self._clock.now())
         effects = self.core.take()
         self._alarm.moved()

@@ -100,7 +100,8 @@ class ReplayGuard:
         accepted = self._accept(packet, response)
         if not challenge:
             return PacketVerdict(accepted)
-        # Piggyback our own challenge on the response, so that the handshake takes three packets.
+        # Piggyback our own challenge on the response, so that the handshake completes in three
+        # packets.
         known = self._replays.knows(packet.sender)
         ours = 0 if known else self._challenge(packet.sender).challenge
         return PacketVerdict(accepted, _CONTACT.pack(packet.sender, challenge, ours))

@@ -88,8 +88,8 @@ class RingOwnership:
         if isinstance(event, ReplicasLost | OwnersDecommissioned):
             has_data = self.has_application_data(event.owners)
             event = msgspec.structs.replace(event, application_data=has_data)
-        # Skip events from old entries while catching up, because other nodes have already logged
-        # them.
+        # Suppress events while replaying old Raft entries, because other nodes have already logged
+        # those events.
         if self._log.caught_up.is_set() and not isinstance(event, MachineRestored):
             self._runtime.observe("ring", event)
 

@@ -170,8 +170,8 @@ class RingMembership:
     def _group_view(self, member: GossipMember) -> MemberHealth:
         advert = self._advert(member)
         departure = advert.departure
-        # A node that is leaving permanently announces that before it leaves gossip, so a departure
-        # without an announcement counts as a stop.
+        # A permanent departure is always announced before the node leaves the gossip cluster, so
+        # treat an unannounced departure as temporary.
         has_stopped = departure == "stop" or (departure == "" and member.state is MemberState.LEFT)
         has_left = departure == "leave" or self._is_revoked(member.node_id)
         return MemberHealth(

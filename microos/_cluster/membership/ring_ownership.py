@@ -94,7 +94,7 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
     # Snapshots and invariants.
 
     def dump(self) -> msgspec.Raw:
-        return msgspec.Raw(self._encoded)  # The ring's core encodes and validates its own state.
+        return msgspec.Raw(self._encoded)  # The ring core handles its own encoding and validation.
 
     def load(self, state: msgspec.Raw) -> None:
         self._set_state(decode_state(bytes(state)) if state else RingState())
@@ -194,7 +194,8 @@ class OwnershipProposer:
         if effects.command is None:
             return False
         is_accepted = False
-        # If the command committed despite an error, the planner will see it in the ring state.
+        # Errors can be ignored: if the command was committed anyway, the planner will observe the
+        # updated ring state.
         with suppress(MicroosError):
             await self.submit(effects.command)
             is_accepted = True

@@ -86,7 +86,7 @@ class SeedResolver:
         """
         unresolved = [seed for seed in self._settings.seeds if seed not in self._found]
         found = [f"{seed} does not resolve to an address" for seed in unresolved]
-        # Group seeds that have the same problem into one message, and list rejections first.
+        # Combine seeds that failed for the same reason into one message, and list rejections first.
         alike: dict[str, list[str]] = {}
         for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
             problem = self._problem(attempt, me, name)

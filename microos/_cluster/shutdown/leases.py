@@ -118,8 +118,8 @@ class LeaseTracker:
             self._expire()
             if not has_ended:
                 self.overdue.reach()
-        # Allow time for releases to commit even if the grace period has expired, but don't wait
-        # longer than the lease TTL.
+        # Allow time for lease releases to commit even if the grace period has expired, but don't
+        # wait longer than the lease TTL.
         now, election = self._clock.now(), self._settings.raft.election_timeout_max
         deadline = max(now + 2 * election, min(deadline, now + self._settings.sync.ttl))
         with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
@@ -127,9 +127,9 @@ class LeaseTracker:
                 await self._changed.park()
 
     async def _wait_ended(self) -> None:
-        # Code that holds a lease may need more locks to finish, so keep granting them for now. Only
-        # wait for the current holders, because two threads alternating on a lock could otherwise
-        # delay the shutdown indefinitely.
+        # A lease holder may need to acquire further locks before it can finish, so keep granting
+        # locks. Wait only for the current holders, because two threads that take turns holding a
+        # lock could otherwise delay shutdown indefinitely.
         for owner in list(self._held):
             while owner in self._held:
                 await self._changed.park()

@@ -159,7 +159,8 @@ class ShutdownSequence:
         """Wait until the Raft group no longer needs this node, or report a failed handover."""
         clock, vote, settings = self._clock, self._vote, self._settings
         drain_timeout = settings.shutdown.drain_timeout
-        # Allow time for one normal reconfiguration, even if the shutdown was aborted or timed out.
+        # Allow enough time for one Raft configuration change, even if the shutdown was aborted or
+        # timed out.
         least = settings.raft.election_timeout_max
         began = self._members.shutdown_began
         limit = inf if drain_timeout is None else max(began + drain_timeout, clock.now() + least)

@@ -124,8 +124,8 @@ class VoteHandover:
             return not (self._is_permanent or self._leads())
         if self._is_permanent or configuration.outgoing:
             return False
-        # A voter that will return with its data may only be replaced by a node with a data
-        # directory.
+        # A voter that will restart with its data intact may only be replaced by a node with
+        # persistent storage.
         spares = sum(
             member.durable is not False and not is_voter(configuration, node_id)
             for node_id, member in staying.items()

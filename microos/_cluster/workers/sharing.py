@@ -59,8 +59,8 @@ class DirectorySharing:
         self, siblings: SiblingRegistry, settings: Settings, run_member: RunMember
     ) -> None:
         if siblings.parent is not None and settings.seeds and not settings.ring.zone:
-            # Workers on one host fail together, so make each host a zone to spread replicas across
-            # hosts.
+            # Workers on the same host share a failure domain, so treat each host as a zone to
+            # spread replicas across hosts.
             host = parse_address(settings.advertise or settings.bind).host
             settings = settings.replace(ring={"zone": host})
         self.member_settings = settings
@@ -105,7 +105,7 @@ class DirectorySharing:
             try:
                 await self._hold_directory(own)
             except (MicroosError, OSError) as error:
-                # Propagate errors that `open` must report, such as a wrong cluster label or an
+                # Propagate errors that `open` must report, such as a cluster label mismatch or an
                 # incomplete handover.
                 if not own.readiness.is_ready or isinstance(error, ShutdownError):
                     raise
@@ -135,7 +135,8 @@ class DirectorySharing:
         own.telemetry.emit("node", DirectoryTakenOver(str(self._siblings.directory), member.name))
         member.members.update_seeds([own.local.address], [])
         try:
-            with suppress(OSError):  # If publishing fails, the member still dials the siblings.
+            # If publishing the addresses fails, the member can still dial the other workers.
+            with suppress(OSError):
                 addresses = [own.local.address, member.local.address]
                 await self._siblings.publish(addresses, own.node_id, is_observer=True)
             await self._follow_siblings(member)
@@ -197,8 +198,8 @@ class DirectorySharing:
         if siblings.parent is None or own.settings.client or not own.settings.ring.participate:
             return
         began = clock.now()
-        # The server only starts a replacement after a worker exits, so a sole worker must not wait
-        # for one.
+        # The application server only spawns a replacement after a worker has exited, so the last
+        # remaining worker must not wait for one.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
             while own.readiness.is_ready:
@@ -226,7 +227,8 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         return False
     state = next((each.state for each in member.members.all() if each.node_id == node_id), None)
     if state is MemberState.ALIVE:
-        return False  # Gossip hasn't detected the exit yet, or this directory was copied.
+        # Either gossip hasn't detected the exit yet, or the data directory was copied.
+        return False
     if state in (MemberState.SUSPECT, MemberState.DEAD):
         member.members.forget(node_id)
         return False
@@ -236,7 +238,8 @@ async def _retire(member: Kernel, node_id: NodeId) -> bool:
         for each in ring.owners()
         if each.node_id == node_id and each not in ring.decommissioned
     )
-    if owners and state is None:  # A full cluster restart erases the worker from gossip.
+    # After a full cluster restart, the worker is no longer in the gossip member table.
+    if owners and state is None:
         with suppress(MicroosError):
             await member.log.execute(
                 OwnershipMachine, DecommissionOwners(owners), timeout=RETRY_DELAY

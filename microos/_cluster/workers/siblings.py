@@ -187,8 +187,8 @@ class SiblingRegistry:
             ) from error
 
     async def _enter(self) -> SystemDisk | None:
-        # No process can register while we hold the folder lock. If the directory is locked but has
-        # no live registration, it therefore belongs to a daemon rather than to a starting worker.
+        # No process can register while we hold the folder lock, so a locked data directory without
+        # a live registration must belong to a daemon rather than to a worker that is starting up.
         disk = None
         with trio.CancelScope(shield=True):
             folder = await _in_thread(self._lock_folder)
@@ -317,7 +317,8 @@ class SiblingRegistry:
                 raise
             try:
                 fcntl.flock(folder.number, fcntl.LOCK_EX)
-                # The last worker may have removed the directory while this one was waiting.
+                # The last worker to exit may have removed the directory while we were waiting for
+                # the lock.
                 with suppress(FileNotFoundError):
                     if os.path.samestat(os.fstat(folder.number), self._folder.stat()):
                         return folder
@@ -341,7 +342,8 @@ class SiblingRegistry:
         os.pwrite(self._file.number, data, 0)
         os.ftruncate(self._file.number, len(data))
         if self._own.is_observer and not self._is_temporary:
-            # After a power loss, this file is the only proof that the observer won't return.
+            # After a power loss, this file is the only record that the observer is permanently
+            # gone.
             os.fsync(self._file.number)
             with closing(_UninheritedFile(self._folder)) as folder:
                 os.fsync(folder.number)
@@ -419,9 +421,9 @@ def parent_server() -> int | None:
     own, parent = _stat(os.getpid()), os.getppid()
     if not int(own.get(FLAGS, 0)) & PF_FORKNOEXEC:
         return None
-    # A daemonized process is also forked, but is reparented to init, so check that the parent runs
-    # the same program. No single test is reliable: dropping privileges hides the parent's stack
-    # address, and setting a process title changes the command line.
+    # A daemonized process is also forked, but is reparented to init, so check that the parent is
+    # running the same executable. No single heuristic is reliable: dropping privileges hides the
+    # parent's stack address, and setting a process title changes the command line.
     is_worker = (
         "gunicorn.arbiter" in sys.modules
         or _stat(parent).get(START_STACK) == own[START_STACK]
@@ -486,7 +488,8 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
     digest = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
     # The start time distinguishes the parent from a later process with the same PID.
     name = f"workers-{parent}-{_stat(parent).get(START_TIME, '0')}-{digest}"
-    # Each additional node in this process gets its own directory, and thus its own cluster.
+    # Each additional node in this process uses a separate directory, and therefore forms a separate
+    # cluster.
     for number in count():
         directory = root / f"{name}-{number}"
         if _claims.setdefault(directory, own) is own:
