@@ -126,8 +126,7 @@ class StateStreamer:
         follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
         if follow.needs_all:
-            # The rejoining member's Raft log must include every entry that it previously
-            # acknowledged.
+            # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
