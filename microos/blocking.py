@@ -190,7 +190,7 @@ class LazyNode:
         known = self._failure
         with self._lock:
             if self._failure is not None and self._failure is not known:
-                raise self._failure  # Another thread tried and failed while we waited.
+                raise self._failure  # Another thread failed to open the node while we were waiting.
             if self._node is not None and self._node._front_end._portal.has_ended:
                 block, self._block, self._node = self._block, None, None
                 assert block is not None

@@ -80,8 +80,8 @@ _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]
 _Number = Annotated[int, Meta(ge=1, le=1_000_000_000)]
-# The upper bound fits the MTU of common network paths. The lower bound leaves room for a service
-# summary and a user state (`_base/limits.py`).
+# The upper bound fits within the MTU of common network paths. The lower bound leaves room for a
+# service summary and the user state (see `_base/limits.py`).
 _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
@@ -1067,8 +1067,8 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         )
     if is_loopback(settings.bind):
         return
-    # This address is reachable from other machines, which could read and forge unencrypted traffic.
-    # Nodes from other clusters that use the default label could also join this cluster by accident.
+    # The bind address is reachable from other machines, which could intercept or forge unencrypted
+    # traffic. Unrelated nodes that use the default cluster label could also join by accident.
     if settings.secret is None and not settings._uses_tokens:
         yield (
             f"bind: listening on the non-loopback address {host} requires a cluster secret; "
@@ -1095,7 +1095,7 @@ def _validate_advertise(text: str) -> Iterator[str]:
 
 
 def _validate_secret(secret: str) -> Iterator[str]:
-    # Imported lazily, because it is only needed when there is a secret.
+    # Import lazily, because this module is only needed when a cluster secret is configured.
     from microos._security.keyring import parse_keys
 
     try:
@@ -1139,7 +1139,8 @@ def _validate_timing(settings: Settings) -> Iterator[str]:
             gossip.eager_delay <= gossip.gossip_interval,
             f"at most gossip.gossip_interval = {gossip.gossip_interval:g} s",
         ),
-        # etcd recommends a tenth. With E/8, four heartbeats fit into the shortest election timeout.
+        # etcd recommends a heartbeat interval of one tenth of the election timeout. A limit of one
+        # eighth allows four heartbeats within the shortest randomized timeout.
         ("raft.heartbeat_interval", raft.heartbeat_interval <= election / 8, f"at most {e} / 8"),
         ("raft.voters", raft.voters in (0, 1, 3, 5), "0, 1, 3 or 5"),
         ("raft.dead_after", raft.dead_after >= 10 * election, f"at least 10 times {e}"),

@@ -184,7 +184,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
                     f"the node at {self.address} did not respond within {self.timeout:g} s; try "
                     "another node with --node, or increase --timeout"
                 )
-            # The operating system rejects very long timeouts.
+            # Cap the timeout, because the operating system rejects very large values.
             self._socket.settimeout(min(left, 3600.0))
             try:
                 data = self._socket.recv(64 * limits.KIB)
@@ -298,7 +298,8 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
     except ValueError as error:
         raise RejectedError(f"--node: {error}") from error
     if has_secret:
-        # Do the slow import before connecting, because the node's handshake timeout is short.
+        # Perform this slow import before connecting, so that it doesn't count against the node's
+        # short handshake timeout.
         import_module("microos._admin.tls_socket")
     try:
         return socket.create_connection((parsed.host, parsed.port), timeout)
@@ -325,7 +326,8 @@ def _connect_locally(path: Path, timeout: float) -> socket.socket:
 
 def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) -> TlsSocket:
     """Wrap a socket in TLS, verifying that the node has the cluster secret."""
-    # Imported here because OpenSSL is slow to import and is only needed with a secret.
+    # Import lazily, because OpenSSL is slow to load and is only needed when a cluster secret is
+    # configured.
     from microos._admin.tls_socket import TlsSocket
     from microos._security.keyring import DecryptionError
 

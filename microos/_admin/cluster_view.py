@@ -106,7 +106,7 @@ class TrafficSummary:
             if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
                 self.failing[name] = recent
         for series in (*self.services.values(), *self.endpoints.values(), *self.kinds.values()):
-            # Compute the cached total in this worker thread, not on the event loop.
+            # Precompute the cached total in this worker thread, to avoid blocking the event loop.
             _ = series.total
 
     def of_service(self, name: str) -> CallSeries:

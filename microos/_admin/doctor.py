@@ -152,7 +152,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         last_error = str(error)
     durable, loss = DurableUsage(), node.kv.last_loss()
     if node.statistics().leader:
-        with suppress(MicroosError):  # Other rules report a lost quorum.
+        with suppress(MicroosError):  # Quorum loss is reported by other checks.
             durable = await node.kv.durable_usage(timeout=timeout)
     nodes = []
     for member in listed_members(node.members()):
@@ -176,8 +176,8 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     logged = {(line.node, line.text): line for line in lines if line.time > since}
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
-    # After disaster recovery, lost replica owners are no longer members, so only their IDs are
-    # known.
+    # After disaster recovery, the lost replica owners are missing from the member list, so only
+    # their node IDs are known.
     unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
@@ -310,7 +310,8 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
                 f"{node.name} is not responding",
                 f"run `microos status --node {node.address}`; if that fails, restart the node",
             )
-        # Without a leader every node is unready, which `_check_leader` already reports.
+        # Without a Raft leader, every node fails its readiness check, and `_check_leader` already
+        # reports the root cause.
         elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
             yield _critical(
                 f"{node.name} is not ready: {node.usage.reason}",
@@ -386,8 +387,8 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
             f"start nodes until there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
-        # Durable buckets can end up on diskless voters after a restore, or after the nodes with a
-        # data directory have left.
+        # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
+        # data directory have left the cluster.
         buckets = "durable buckets, " if snapshot.durable.keys else ""
         yield DoctorFinding(
             "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
@@ -455,8 +456,8 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
     reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
     held_by = [name for name in own.version_held_by if name in reachable]
-    # A replaced node has the same name as its successor and may have an unknown version. Ignore it
-    # if the cluster is already at the latest cluster version, since no upgrade is being blocked.
+    # A replaced node shares its successor's name, and its version may be unknown. Ignore it if the
+    # cluster version is already the latest, since there is no upgrade to block.
     if held_by and own.cluster_version < CLUSTER_VERSION:
         yield _warning(
             "new features are disabled, because an older version of microos is running on "

@@ -22,8 +22,8 @@ class NodeService(Service):
 
 def node_service(node: "Node") -> Service:
     """Return the built-in service for a node."""
-    # The endpoints are internal because their schemas would push every node's service record over
-    # `limits.BRIEF_MAX`, and all nodes would then have to fetch each other's records.
+    # Mark the endpoints as internal. Otherwise, their schemas would push every node's service
+    # record over `limits.BRIEF_MAX`, forcing all nodes to fetch each other's records.
     service = NodeService("microos")
 
     @service.rpc(idempotent=True, internal=True, public=True)

@@ -275,8 +275,8 @@ class AdminCaller:
         """Authorize the request and return the caller's identity, or raise `UnauthorizedError`."""
         access = self.access
         scope = "" if operation.anonymous else operation.required_scope(arguments)
-        # Load the current policy first. Otherwise, a node with a stale policy could allow anyone to
-        # change it.
+        # Load the current authorization policy first. Otherwise, a node with a stale copy could
+        # allow unauthorized policy changes.
         if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
             await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
         identity, fault = await access.identify(self.token)
@@ -317,8 +317,9 @@ async def _forward(items: Any, caller: AdminCaller) -> None:
         try:
             await caller.send(item)
         except BaseException as error:
-            # The generator may be suspended inside a cancel scope, such as a lease's. Throw the
-            # exception into the generator, because only that scope can catch its own `Cancelled`.
+            # The generator may be suspended inside a cancel scope, for example while holding a
+            # lease. Throw the exception into the generator, so that the scope can catch its own
+            # `Cancelled`.
             try:
                 await items.athrow(error)
             except StopAsyncIteration:

@@ -125,7 +125,7 @@ class ControlConnection:
                     self._running[id].cancel()
             case CallFrame(id):
                 async with self._writing:
-                    pass  # Apply backpressure: admit no requests while a write is blocked.
+                    pass  # Apply backpressure: don't accept new requests while a write is blocked.
                 try:
                     self._running[id] = self._admit(message)
                 except MicroosError as error:
@@ -182,7 +182,7 @@ class ControlConnection:
         """Send one message, and abort the connection if the client doesn't read it in time."""
         with (
             self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT) as scope,
-            # The reader task sees the same errors and closes the connection.
+            # The reader task encounters the same errors and closes the connection.
             suppress(trio.BrokenResourceError, trio.ClosedResourceError),
         ):
             async with self._writing:

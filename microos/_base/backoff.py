@@ -34,7 +34,7 @@ class Backoff(NamedTuple):
 
     def delay(self, retries: int) -> float:
         """Return the delay, without jitter, after `retries` previous retries."""
-        # Limiting the exponent prevents an overflow during a long outage.
+        # Cap the exponent to prevent an overflow during a long outage.
         return min(self.maximum, self.initial * 2.0 ** min(retries, 64))
 
     def jittered_delay(self, retries: int, random: RandomSource) -> float:

@@ -56,7 +56,8 @@ class SystemClock:
         """Spawns the task behind `call_at`. Callback exceptions propagate from that task."""
 
     def now(self) -> float:
-        # This is called several times per RPC, so rebind it to the event loop clock's own method.
+        # This method is called several times per RPC, so rebind it directly to the event loop's
+        # clock to avoid the overhead.
         self.now = trio.lowlevel.current_clock().current_time  # type: ignore[method-assign]
         return self.now()
 

@@ -32,7 +32,7 @@ def public_error_name(error: MicroosError) -> str:
 
 def importable_name(module: str) -> str:
     """Return the name that other processes would import a module by, resolving `__main__`."""
-    if module not in ("__main__", "__mp_main__"):  # `multiprocessing` uses the latter.
+    if module not in ("__main__", "__mp_main__"):  # `multiprocessing` uses `__mp_main__`.
         return module
     script = sys.modules.get(module)
     spec, path = getattr(script, "__spec__", None), getattr(script, "__file__", None)

@@ -67,7 +67,7 @@ class FieldValidationError(Exception):
     """A value is invalid for its field. The message is a single line."""
 
 
-# Fields by dotted name.
+# Field lookup by dotted name.
 
 
 def field_types(of: type) -> dict[str, Any]:
@@ -157,7 +157,7 @@ def unknown_field_error(
     Args:
         spelled: Formats a field name the way that the source of `given` would spell it.
     """
-    from difflib import get_close_matches  # Import lazily, as this is only an error path.
+    from difflib import get_close_matches  # Only needed on this error path.
 
     close = get_close_matches(name, names, 1)
     advice = f"did you mean {spelled(close[0])}?" if close else "remove it"

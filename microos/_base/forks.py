@@ -59,7 +59,8 @@ async def exit_if_forked(function: Callable[..., Awaitable[T]], *arguments: obje
     try:
         return await function(*arguments)
     finally:
-        # If a different task forked, this task is merely being cancelled as the child exits.
+        # If a different task called `fork`, this task is only being cancelled because the child
+        # process is exiting.
         if process != parent and _has_forked.get():
             exit_child(sys.exception())
 

@@ -88,7 +88,8 @@ class ClosableIterator(Handle, Generic[T]):
     async def _start(self) -> None:
         if not self._is_started:
             release = await self._acquire()
-            # Buckets on external servers have no release callback, and may run without trio.
+            # Buckets backed by an external server have no release callback and may be used outside
+            # trio.
             if release is not None:
                 self._token = trio.lowlevel.current_trio_token()
             self._process, self._release, self._is_started = forks.process, release, True
@@ -103,7 +104,7 @@ class ClosableIterator(Handle, Generic[T]):
     async def _unless_closed(self, wait: Awaitable[R]) -> R:
         """Await a possibly unbounded operation, ending the iteration if `aclose` is called."""
         if not trio.lowlevel.in_trio_task():
-            return await wait  # Buckets on external servers check `_is_closed` between polls.
+            return await wait  # Externally backed buckets check `_is_closed` between polls.
         with trio.CancelScope() as scope:
             self._waits += (scope,)
             try:

@@ -165,7 +165,7 @@ SNAPSHOT_CHUNK = 64 * KIB
 SNAPSHOT_MAX = 256 * MIB
 """The maximum size of a Raft snapshot, which the receiver must buffer in full to validate it."""
 
-# Calls.
+# RPC.
 RPC_CHUNK = 64 * KIB
 """Larger bodies are split into chunks of this size, so that they don't delay heartbeats."""
 
@@ -442,7 +442,7 @@ UPDATES_MAX = 8192
 The same limit applies separately to config updates.
 """
 
-# Clients.
+# Client nodes.
 STATE_STREAMS_MAX = 256
 """The maximum number of clients that one member streams its state to.
 
@@ -526,7 +526,7 @@ DB_PAGE_MAX = 100
 DB_PAGE_BYTES = 4 * MIB
 """A page is cut short when its records reach this size."""
 
-# Applications that run in a different thread from their node.
+# Cross-thread communication between the application and its node.
 PORTAL_BATCH = 256
 """The maximum number of requests from other threads to start per event loop iteration.
 

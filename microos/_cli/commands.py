@@ -105,8 +105,8 @@ LOCAL_COMMANDS.update(keygen=keygen, completion=completion.completion)
 
 @custom("leave")
 def leave(target: CommandTarget) -> None:
-    # Without --node, use the default address. Auto-discovering a local node could decommission the
-    # wrong one.
+    # If --node is omitted, use the default address rather than auto-discovery, which could
+    # decommission the wrong node.
     with target._replace(node=target.node or DEFAULT_NODE).client() as client:
         try:
             left = next(client.stream("leave"))
@@ -183,7 +183,7 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
     state = target.call("config.get", path=path, sealed=reveal, **options)
     if reveal:
-        from microos.config._secrets import resolve, secret_reader  # Only this option needs them.
+        from microos.config._secrets import resolve, secret_reader  # Only needed for --reveal.
 
         state["value"] = resolve(
             state["value"], [], secret_reader("decrypted", target.keyring(), path)

@@ -326,8 +326,8 @@ def _run(
                         await node.db.serve(name, url)
                     except (ValueError, ImportError) as error:
                         raise SettingsError([f"--db {name}: {error}"]) from error
-                # Keep the HTTP server running during the handover, so that liveness probes still
-                # pass.
+                # Keep the HTTP server running during the handover, so that liveness probes continue
+                # to succeed.
                 async with _serving_http(server, node), trio.open_nursery() as nursery:
                     stopping = trio.Event()
 

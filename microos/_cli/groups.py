@@ -71,8 +71,8 @@ class CommandGroup(Command, click.Group):
         self._default = default
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Move the global options after the subcommand, so that only the innermost command parses
-        # them. This makes their position irrelevant, and lets the last occurrence win.
+        # Move global options after the subcommand, so that only the innermost command parses them.
+        # They can then appear in any position, and the last occurrence takes precedence.
         is_flag = {each.opts[0]: each.is_flag for each in global_options()}
         end = 0
         while end < len(args) and (name := args[end].partition("=")[0]) in is_flag:

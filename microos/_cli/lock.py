@@ -107,8 +107,8 @@ def hold(
     with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
         for grant in stream:
             if ttl := options.get("ttl"):
-                # A frozen node can't report that the lock was lost, so time out on missed
-                # heartbeats before the lock's TTL expires.
+                # An unresponsive node can't report that the lock was lost, so make the heartbeat
+                # timeout shorter than the lock's TTL.
                 stream.heartbeat_timeout = min(
                     HEARTBEAT_TIMEOUT, max(2 * HEARTBEAT_INTERVAL, ttl / 2)
                 )
@@ -128,11 +128,11 @@ def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStrea
         else:
             process.send_signal(number)
 
-    # Don't leak the cluster secret to the command.
+    # Don't leak the cluster secret to the child process.
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
-    # Install the signal handlers before starting the command, or an early signal would kill this
-    # process and orphan the command. SIGINT isn't forwarded, because the terminal already sends it
-    # to the command.
+    # Install the signal handlers before spawning the child process, or an early signal would kill
+    # this process and orphan the child. SIGINT isn't forwarded, because the terminal already
+    # delivers it to the child.
     with signal_handlers({SIGTERM: forward, SIGHUP: forward, SIGINT: lambda *_: None}):
         try:
             process = subprocess.Popen(command, env=inherited | variables)

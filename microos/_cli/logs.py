@@ -68,8 +68,8 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
     if query["since"] is not None and context.params["limit"] is None:
         query["limit"] = LOG_RECENT_MAX
     on = context.meta.get(NODE_FILTER, "")
-    # A data directory is often named after its node, so the value may be both an address and a
-    # filter. Only filter by it if a member has that name.
+    # A data directory is often named after its node, so --node may identify both the node to
+    # connect to and the node to filter by. Only apply the filter if it matches a member's name.
     if on and _is_data_directory(on) and on not in {m["name"] for m in target.call("members")}:
         on = ""
     after: dict[str, float] = {}
@@ -80,9 +80,9 @@ def logs(target: CommandTarget, follow: bool, **query: Any) -> None:
             page = target.call("logs", **query, on=on, after=after)
             notices = list(missing_notice(page["missing"]))
         except (UnavailableError, RejectedError) as error:
-            # While the followed node or service restarts, its name is temporarily rejected as
-            # unknown. Subclasses of `RejectedError`, such as the error for an expired token, are
-            # permanent.
+            # While a node or service is restarting, requests for its logs are temporarily rejected
+            # because its name is unknown. Subclasses of `RejectedError`, such as the expired-token
+            # error, indicate permanent failures.
             is_transient = isinstance(error, UnavailableError) or type(error) is RejectedError
             if not (has_connected and is_transient):
                 raise

@@ -32,7 +32,7 @@ def overview(target: CommandTarget) -> int:
             status, problems = client.call("status"), client.call("doctor")
             try:
                 services = len(client.call("services"))
-            except UnauthorizedError:  # Listing services requires a token; reading status doesn't.
+            except UnauthorizedError:  # Unlike status, the service list requires a token.
                 services = None
     except UnavailableError as error:
         if target.as_json:

@@ -129,7 +129,7 @@ def _restore_owner(folder: Path) -> None:
     owner = folder.stat()
     for path in folder.rglob("*") if os.geteuid() == 0 else ():
         status = path.lstat()
-        # Skip symlinks and hard links, which the directory's owner could use to take ownership of
-        # files elsewhere.
+        # Skip symlinks and hard links, which the directory's owner could exploit to take ownership
+        # of files outside the directory.
         if status.st_uid == 0 and status.st_nlink == 1 and S_ISREG(status.st_mode):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -61,7 +61,8 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
     if shares or clear:
         split = dict(map(parse_share, shares))
         target.call("route", service=service, shares=split)
-        # A share may be set before the version's first instance starts, so this is only a warning.
+        # A version may be assigned a traffic share before its first instance starts, so an unknown
+        # version only triggers a warning.
         instances = target.call("instances", service=name)
         versions = {row["version"] for row in instances}
         labels = {f"{key}={value}" for row in instances for key, value in row["labels"].items()}

@@ -118,7 +118,8 @@ def write(output: Output) -> None:
     """Print a renderer's output."""
     previous: object = None
     for part in output:
-        # Names come from other nodes, so they could contain terminal escape sequences.
+        # Escape the output, because names received from other nodes could contain terminal escape
+        # sequences.
         match part:
             case TextTable():
                 from microos._cli.tables import (
@@ -157,7 +158,7 @@ class Duration(click.FloatRange):
         return seconds
 
     def _describe_range(self) -> str:
-        return ""  # Hide the range, which click would show in the help as unitless numbers.
+        return ""  # Hide the range, because click's help would show it without units.
 
 
 def format_duration(seconds: float) -> str:

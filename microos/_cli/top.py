@@ -174,7 +174,7 @@ def _table(
         ]
         for column in columns
     ]
-    # Names come from other nodes, so they may contain control characters.
+    # Escape the names, because they come from other nodes and may contain control characters.
     names = [heading, *(escape_for_terminal(row["name"]).replace("\n", " ") for row in rows)]
     widths = [max(map(len, column)) + 2 for column in texts]
     while widths and width - sum(widths) < NAME_MIN:

@@ -96,7 +96,7 @@ async def backup(
     if not has_log and not buckets.names:
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))
         state += empty.snapshot_only(BUCKET_MACHINES)
-    elif not has_log and stale:  # A last resort for when all Raft log replicas have been lost.
+    elif not has_log and stale:  # Last resort if every Raft log replica has been lost.
         node.telemetry.emit("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(

@@ -213,8 +213,8 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
-    # We can't use the node's own front end, because async Django and Flask views use a blocking
-    # node. The import is deferred because trio applications don't need asyncio.
+    # Bypass the node's own front end, because async Django and Flask views use a node opened with
+    # the blocking API. Import lazily, because trio applications don't need asyncio.
     from microos._portal.event_loop import run_from_any_loop
 
     result: R = await run_from_any_loop(node._portal, coroutine)
@@ -245,8 +245,8 @@ class _CachedResults:
     def codec(self) -> Codec[Any]:
         hint = self._signature.return_annotation
         names = getattr(self._function, "__globals__", {}) | _free_variables(self._function)
-        # Evaluate only the return annotation, because the others may refer to names that are
-        # imported under TYPE_CHECKING.
+        # Evaluate only the return annotation, because parameter annotations may refer to names that
+        # are only imported under TYPE_CHECKING.
         annotated = SimpleNamespace(
             __annotations__={"return": Any if hint is inspect._empty else hint},
             __globals__=names,
@@ -310,7 +310,7 @@ def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
     captured = _captured_by(function)
     if captured is not None:
         with suppress(TypeError):
-            hash(captured)  # Reject mutable objects, whose contents don't identify them.
+            hash(captured)  # Reject mutable objects, which can't be identified by value.
             return fingerprint(captured)[:16], b""
     return b"private:", os.urandom(16)
 
@@ -335,7 +335,8 @@ def _captured_by(function: Callable[..., Any]) -> tuple[object, ...] | None:
         wrapped = getattr(layer, "__wrapped__", None)
         if wrapped is not None:
             captured = {name: value for name, value in captured.items() if value is not wrapped}
-            # The innermost function's defaults are part of each key already.
+            # Only record the wrappers' default arguments. The innermost function's defaults are
+            # already included in every cache key.
             defaults = layer.__defaults__, *(layer.__kwdefaults__ or {}).items()
             module = importable_name(layer.__globals__.get("__name__", ""))
             state.append((module, code.co_qualname, defaults))

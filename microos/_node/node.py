@@ -179,8 +179,8 @@ class Node(Handle):
             executor=adapter.run_function,
         )
         names = [service.name for service in services]
-        # Use the configured name, because a client's actual name has a random suffix that no scoped
-        # config document could match.
+        # Use the configured name, because a client node's runtime name includes a random suffix and
+        # would never match a scoped config document.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         self.sync = Sync(kernel, settings.sync, kernel.name)

@@ -191,8 +191,8 @@ async def _open_system(  # det: closed by its own `async with`
     node = None
 
     def keep_in_use(disk: SystemDisk) -> None:
-        # Our threads may still be running under a lease. Mark the directory as in use so that the
-        # next process doesn't expire the sessions that protect them.
+        # Application threads may still be running under a lease. Mark the data directory as in use,
+        # so that the next process to open it doesn't expire the sessions that back those leases.
         if node is not None and not node._kernel.shutdown.leases.has_code_ended:
             disk.keep_in_use()
 
@@ -278,8 +278,8 @@ async def _enter_directory(
     Both are released when `stack` unwinds.
     """
     siblings, disk = None, None
-    # With join tokens, every node must be admitted individually, so workers can't share a
-    # directory.
+    # With join tokens, every node must be admitted individually, so worker processes can't share a
+    # data directory.
     if may_share and not settings.client and not settings._uses_tokens:
         siblings, disk = await SiblingRegistry.enter(
             settings, [service.name for service in services]
@@ -309,7 +309,7 @@ async def _run_member(
     """Run a shared directory's member node alongside this process's node until `body` returns."""
 
     def observe_once(source: str, event: object) -> None:
-        if source not in ("gossip", "ring"):  # The process's own node already reports these events.
+        if source not in ("gossip", "ring"):  # The worker's own node already reports these events.
             observe(source, event)
 
     clock = SystemClock()
@@ -405,8 +405,8 @@ async def open_in_runtime(  # det: closed by its own `async with`
 
     async def run_tasks() -> None:
         nonlocal tasks
-        # The node needs its tasks to shut down gracefully, so shield them from the block's
-        # cancellation.
+        # Graceful shutdown depends on the node's background tasks, so shield them from cancellation
+        # of the `async with` block.
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as tasks:
                 nursery_open.set()

@@ -77,7 +77,7 @@ class LoopMailbox:
             self._wake(self._run_waiting)
 
     def _run_waiting(self) -> None:
-        # Reset the flag first, so that anything posted from now on wakes the event loop again.
+        # Reset the flag first, so that any callback posted from now on triggers another wakeup.
         self._is_woken = False
         while self._waiting:
             self._waiting.popleft()()
@@ -291,7 +291,7 @@ class _AsyncioCall:
         self._is_cancelled_by_node = False
         self._is_cancelled_by_application = False
 
-    # In the application's event loop.
+    # Called in the application's event loop.
 
     def start(self) -> None:
         if self._loop.is_closed():
@@ -305,8 +305,8 @@ class _AsyncioCall:
             running = forks.exit_if_forked(self._function)
             return await (running if self._jobs is None else self._jobs.watch(running))
         except SystemExit as error:
-            # A handler calling `sys.exit` must not stop the event loop, but a `SystemExit` raised
-            # by a signal handler still has to.
+            # A `sys.exit` call in an RPC handler must not stop the event loop, but a `SystemExit`
+            # raised by a signal handler must still propagate.
             if _came_from_signal_handler(error):
                 self._is_cancelled_by_application = True
                 self._loop.call_soon(sys.exit, error.code)
@@ -331,7 +331,7 @@ class _AsyncioCall:
                 self._jobs.add_child_task_jobs(self._loop)
             self._task.cancel()
 
-    # In the node's thread.
+    # Called in the node's thread.
 
     def _finish(self) -> None:
         self.ended.set()
@@ -344,7 +344,8 @@ class _AsyncioCall:
         if self._task is None or self._task.cancelled():
             raise RuntimeError("the application's event loop cancelled the function")
         error = self._task.exception()
-        if error is not None and not isinstance(error, Exception):  # It would crash the node.
+        # Wrap any other `BaseException`, which would crash the node if it propagated.
+        if error is not None and not isinstance(error, Exception):
             raise RuntimeError(f"an application function raised {error!r}") from error
         return self._task.result()
 
@@ -446,8 +447,8 @@ async def _wait_shielded(
     """
     cancellation, loop = None, future.get_loop()
     started = loop.time()  # det: the application's event loop
-    # Shield the wait from anyio, whose cancelled scopes cancel every subsequent `await` and would
-    # turn this into a busy loop.
+    # Shield the wait from anyio's level-triggered cancellation, which would cancel every subsequent
+    # `await` and turn this into a busy loop.
     anyio = sys.modules.get("anyio")
     with nullcontext() if anyio is None else anyio.CancelScope(shield=True):
         while not future.done():

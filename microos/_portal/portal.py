@@ -59,7 +59,7 @@ class PortalRequest:
         self._portal = portal
         self._coroutine = coroutine
         self._done = done
-        # Inherit the caller's context variables, which include its handler's deadline.
+        # Inherit the caller's context variables, including the current handler's deadline.
         self._context = copy_context()
         self._scope: trio.CancelScope | None = None
         """The cancel scope of the worker task that is running the request."""
@@ -232,7 +232,7 @@ class Portal:
             except trio.RunFinishedError:
                 self.close()
             except KeyboardInterrupt:
-                self._is_woken = False  # Otherwise no later request would wake the node.
+                self._is_woken = False  # Otherwise, later requests would never wake the node.
                 raise
 
     def close(self) -> None:
@@ -257,8 +257,8 @@ class Portal:
     async def _run(self) -> None:
         """Run requests until cancelled."""
         self._pipe_reader, self._pipe_writer = os.pipe()
-        # Only close the pipe on garbage collection. Otherwise another thread could write to the
-        # file descriptor after it had been reused.
+        # Defer closing the pipe until garbage collection. Otherwise, another thread could write to
+        # the file descriptor after it had been reused.
         finalize(self, _close, self._pipe_reader, self._pipe_writer)
         os.write(self._pipe_writer, b"\0")  # A request is already waiting.
         try:
@@ -290,7 +290,7 @@ class Portal:
     def call_after_runnable(self, function: Callable[[], object]) -> None:
         """Schedule a function to run after all currently runnable tasks."""
         if self._pipe_writer < 0:
-            function()  # There are no workers before the first request.
+            function()  # No worker tasks exist until the first request arrives.
         else:
             self._hand_over(function)
 
@@ -331,7 +331,8 @@ class Portal:
         while mine is None:
             await trio.lowlevel.wait_readable(self._pipe_reader)
             os.read(self._pipe_reader, 64)
-            # Reset the flag before draining, so that anything posted from now on wakes us again.
+            # Reset the flag before draining the inbox, so that any item posted from now on triggers
+            # another wakeup.
             self._is_woken = False
             for _ in range(limits.PORTAL_BATCH):
                 if (item := _pop_first(self._inbox)) is None:

@@ -207,8 +207,8 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
     # Calling an `async def` function is safe in any thread, since that only creates a coroutine.
     is_safe_here = iscoroutinefunction(function) or is_thread_safe(function)
     parameters = signature(method).parameters
-    # Only `Node.call` accepts a stream argument. Other methods receive iterators unchanged, as they
-    # do under trio.
+    # Only `Node.call` accepts a stream argument. For all other methods, iterators are passed
+    # through unchanged, as in the trio API.
     takes_stream = "callee" in parameters
 
     @functools.wraps(method)

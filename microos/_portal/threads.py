@@ -291,7 +291,7 @@ class BlockingFrontEnd(FrontEnd):
     # Called by the node.
 
     def ping(self, respond: Callable[[], None]) -> None:
-        respond()  # There is no event loop to probe, and one busy thread doesn't stall others.
+        respond()  # There is no event loop to probe, and one busy thread doesn't block the others.
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return await _run_in_thread(function, _no_limit)
@@ -387,9 +387,9 @@ class ThreadBlock(HeldBlock):
         held = self._held = self._start(
             lambda value, end: self._updates.put((value, end)), lambda: self._updates.put(None)
         )
-        # The handler's deadline may cancel the wait to enter the context manager, but must not
-        # force an exit from it. The thread keeps running, so a lock has to stay held until the
-        # thread leaves the `with` block.
+        # The handler's deadline may cancel entry into the context manager, but must not force an
+        # early exit. The thread can't be interrupted, so any lock must remain held until the thread
+        # leaves the `with` block.
         job = _job.get()
         if job is not None and isinstance(held, PortalRequest):
             job.begin(held)

@@ -382,13 +382,13 @@ class acting_as:
                 "an acting_as object can be entered only once, because its identity ends with its "
                 "block; call acting_as(identity) again for each block"
             )
-        # Store this object in the context instead of the identity, so that `_end` also affects
-        # copies of the context.
+        # Store this object in the context variable rather than the identity itself, so that `_end`
+        # also takes effect in copied contexts.
         self._token = _acting.set(None if self._identity is None else self)
 
     def __exit__(self, *_: object) -> None:
         self._end()
-        # The block may exit in a different context, as with FastAPI's thread pool.
+        # The `with` block may exit in a different context, for example in FastAPI's thread pool.
         with suppress(ValueError):
             _acting.reset(self._token)
 
@@ -666,11 +666,11 @@ class Authorizer:
         """Return the token to send with a call to `service`, or an empty string."""
         identity = current_identity()
         if identity is None:
-            # Admin operations, and tasks that outlive their user's request, must not inherit the
-            # service account's privileges.
+            # Admin operations, and background tasks that outlive a user request, must not inherit
+            # the service account's privileges.
             identity = self.own if actor.get() is None and not has_user() else None
         elif identity.audience and service not in identity.audience:
-            # Users choose their token's audience, so falling back to the service's token here would
-            # let them escalate their privileges.
+            # Users control their token's audience, so falling back to the service's token here
+            # would allow privilege escalation.
             return ""
         return "" if identity is None else identity.token

@@ -96,7 +96,8 @@ class AuditTrail:
             self._start = self._entries.popleft().digest
 
     def __iter__(self) -> Iterator[AuditRecord]:
-        # Iterate over a copy, because application threads read while the node appends.
+        # Iterate over a copy, because the node may append entries while an application thread is
+        # reading.
         return map(_HashedRecord.record, tuple(self._entries))
 
     def __reversed__(self) -> Iterator[AuditRecord]:

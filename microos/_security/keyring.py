@@ -82,7 +82,8 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
 
 def _parse_key(text: str, position: int) -> bytes:
     try:
-        # 64 hex digits would be base64 of 48 bytes, so the length identifies the encoding.
+        # The length identifies the encoding: as base64, 64 characters would decode to 48 bytes,
+        # which is not a valid key size.
         is_hex = len(text) == 2 * limits.KEY_SIZE
         key = bytes.fromhex(text) if is_hex else base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
@@ -113,7 +114,8 @@ class Keyring:
     """
 
     def __init__(self, keys: Sequence[bytes], label: str) -> None:
-        # Imported here so that only nodes with a secret load it, before they open a socket.
+        # Import lazily, so that `cryptography` is only loaded if a cluster secret is configured.
+        # This happens before the node opens any sockets.
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         from cryptography.hazmat.primitives.hashes import SHA256

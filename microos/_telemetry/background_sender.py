@@ -78,7 +78,7 @@ class BackgroundSender(Generic[T]):
         self._queue: SimpleQueue[T | _SenderWakeup | threading.Event] = SimpleQueue()
         self._stopping = threading.Event()
         self._consecutive_failures = 0
-        # Two separate counters, because they are updated from different threads.
+        # Use separate counters, because they are updated from different threads.
         self._overflowed = self._undelivered = 0
         self.has_exited = False
         """Whether the thread has exited, after which only `send_now` delivers items."""

@@ -56,7 +56,7 @@ class SpanDurations(Histogram):
             outcome = error or "ok"
             labels: Labels = (name, outcome) if self._has_names else (outcome,)
             found = Distribution.of(durations)
-            # Only the node's thread uses these series, so they need no lock.
+            # These series are only accessed from the node's thread, so no locking is required.
             self.labels(*labels)._distribution.merge(found)
             if labels not in self._recent and len(self._recent) < SERIES_MAX:
                 self._recent[labels] = Distribution(factor=FACTOR)

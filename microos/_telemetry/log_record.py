@@ -47,7 +47,7 @@ def record_of(source: str, event: object) -> LogRecord | None:
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
     level, name = logged_as
-    # Downgrade the loss of in-memory data to `info` if no application data was affected.
+    # Downgrade data loss events to `info` if no application data was affected.
     level = level if getattr(event, "application_data", True) else "info"
     return record(level, f"{source}.{name}", _fields(event))
 
@@ -139,6 +139,6 @@ def format_value(value: Any) -> str:
             more = [f"+{len(value) - ITEMS_MAX}"] if len(value) > ITEMS_MAX else []
             return ",".join(items + more) or "-"
     text = safe_str(value)
-    # Strings can come from other nodes, so quote any that could forge a log line or a field.
+    # Strings may come from other nodes, so quote them where necessary to prevent log injection.
     plain = text.isprintable() and not any(c in ' "=' for c in text) and text
     return text if plain else msgspec.json.encode(text).decode()

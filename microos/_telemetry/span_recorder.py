@@ -233,7 +233,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             _current.reset(self._token)
         except ValueError:  # The block exited in a different context, as in FastAPI's thread pool.
             pass
-        self._token = None  # The token would keep the parent span alive.
+        self._token = None  # The context token would keep the parent span alive.
         self._end(error)
 
     @contextmanager

@@ -23,7 +23,8 @@ SAMPLED = 1
 
 STATE_ENTRIES_MAX = 32
 
-# Most applications never parse these headers, so let `re` compile and cache them on first use.
+# Most applications never parse trace headers, so let `re` compile and cache these patterns on first
+# use.
 PARENT = r"(?s)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 ENTRY = (
     r"([a-z0-9][a-z0-9_\-*/]{0,255}|[a-z0-9][a-z0-9_\-*/]{0,240}@[a-z][a-z0-9_\-*/]{0,13})"

@@ -189,8 +189,8 @@ class Codec(Generic[T]):
 
     def _write(self, value: Any, format: Format, *, allows_substitutes: bool) -> bytes:
         if self.is_primitive and format == "msgpack":
-            # Try msgspec directly, falling back to the writer for subclasses such as numpy.float64
-            # and for keys that could be mistaken for tags.
+            # Try msgspec directly, and fall back to the custom writer for subclasses such as
+            # numpy.float64 and for dict keys that could be mistaken for type tags.
             with suppress(*ENCODE_ERRORS):
                 data = encode_in_order(value)
                 if not (self._may_have_tags and MARKER in data):
@@ -285,7 +285,7 @@ class Codec(Generic[T]):
 
 def _is_primitive(shape: Shape) -> bool:
     if shape.kind == "union":
-        # The members of a union may be indistinguishable without tags.
+        # Union members may be indistinguishable without type tags.
         return len(shape.parts) < 2 or all(part.cls in PRIMITIVES for part in shape.parts)
     return shape.kind != "record" and shape.cls in (*PRIMITIVES, list, tuple, set, frozenset, dict)
 
@@ -295,7 +295,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     outer = list(shape.walk(into_models=False))
     requires = {library for each in outer if not each.is_pydantic for library in each.requires}
     if not shape.is_table and any(each.is_table for each in outer):
-        requires.add("msgspec")  # Its decode hook can call `model_validate` for each row.
+        requires.add("msgspec")  # msgspec's decode hook can call `model_validate` for each row.
     if "pydantic" not in requires and (
         "msgspec" in requires or not any(each.is_pydantic for each in outer)
     ):
@@ -374,7 +374,7 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
         except (InvalidValueError, *DECODE_ERRORS) as error:
             if not omit:
                 raise
-            try:  # The reader's type may require a field that the writer's type does not.
+            try:  # The receiver's schema may require a field that is optional for the sender.
                 value, omit = validate(resolve_tags(plain)), set()
             except (InvalidValueError, *DECODE_ERRORS):
                 raise error from None
@@ -383,7 +383,8 @@ def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any])
             for key, field in shape_of_value(model).fields.items():
                 if (id(fields), key) in omit:
                     default = writer.write(getattr(model, field.name), field.shape)
-                    if default == fields[key] or repr(default) == repr(fields[key]):  # For NaN.
+                    # Also compare the reprs, because NaN is not equal to itself.
+                    if default == fields[key] or repr(default) == repr(fields[key]):
                         restored.add((id(fields), key))
         if restored == omit:
             break

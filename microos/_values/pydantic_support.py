@@ -61,7 +61,7 @@ class PydanticValidator:
         """Whether a valid value might change in a round trip."""
         self._names = {field.name for each in shape.walk() for field in each.fields.values()}
         self._names |= {key for each in shape.walk() for key in each.fields}
-        # A field whose only alias is an AliasPath is written under its name.
+        # A field whose only alias is an `AliasPath` is serialized under its field name.
         has_paths = any(isinstance(schema.get("validation_alias"), list) for schema in schemas)
         self._options: dict[str, Any] = {"by_name": True} if has_paths else {}
 
@@ -81,7 +81,7 @@ class PydanticValidator:
     def _validate_strict(self, plain: Any) -> Any:
         """Validate in strict mode, but accept the serialized form of types such as `UUID`."""
         attempts = [partial(self._validate, deepcopy(plain))]
-        with suppress(pydantic_core.PydanticSerializationError):  # JSON cannot hold raw bytes.
+        with suppress(pydantic_core.PydanticSerializationError):  # JSON can't represent raw bytes.
             attempts.append(partial(self._adapter.validate_json, pydantic_core.to_json(plain)))
         for attempt in attempts:
             try:
@@ -101,8 +101,8 @@ class PydanticValidator:
         problem, path = error["msg"], "$"
         if error["type"] not in _FIXED_MESSAGES:
             problem = redact_input(problem, error["input"])
-        # Besides field names, pydantic's error location contains dict keys, which are user data and
-        # must be redacted, and the labels of union members.
+        # In addition to field names, pydantic's error location includes union member labels and
+        # dict keys. The keys are user data and must be redacted.
         for index, step in enumerate(error["loc"], 1):
             is_field = step in self._names or (
                 index == len(error["loc"]) and error["type"] in ("missing", "extra_forbidden")
@@ -205,7 +205,7 @@ def dump_model(cls: Any, model: Any, fields: Collection[str], write: Callable[[A
 def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> Any:
     # Try Python mode first, because JSON mode masks secrets and replaces NaN.
     for mode in ("python", "json"):
-        # Discard serialization errors, because their messages quote the value.
+        # Discard serialization errors, because their messages include the input value.
         with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
     raise InvalidValueError("pydantic cannot serialize the value; define a serializer for its type")

@@ -128,7 +128,8 @@ class ValueWriter:
                 return bytes(value)
             case datetime() | time():
                 name, text = "datetime" if isinstance(value, date) else "time", value.isoformat()
-                # RFC 3339 cannot express the seconds in the offsets of historical time zones.
+                # Some historical time zones have sub-minute UTC offsets, which RFC 3339 can't
+                # represent.
                 is_ambiguous |= bool((value.utcoffset() or timedelta()) % timedelta(minutes=1))
             case date():
                 name, text = "date", value.isoformat()
@@ -216,8 +217,8 @@ class ValueWriter:
                 item = getattr(value, field.name, _MISSING)
             if item is not _MISSING:
                 plain[field.key] = self.write(item, field.shape)
-        # If no field matched, don't let an unrelated object be decoded as a record with all
-        # defaults.
+        # If no fields matched, encode the object as untyped. Otherwise, an unrelated object would
+        # be decoded as a record containing only default values.
         return plain or self._untyped(value)
 
     def _model(self, value: Any, shape: Shape) -> Any:
@@ -309,7 +310,7 @@ def _holds_default(model: Any, field: RecordField) -> bool:
     """Return whether the decoder can restore an unset field from the field's default."""
     value = getattr(model, field.name)
     if value is not None and get_origin(field.info.annotation) is Literal:
-        return False  # It may be the discriminator of a union.
+        return False  # The field may be a union discriminator.
     if field.info.default_factory is not None:
         return isinstance(value, list | dict | set | tuple) and not value
     return value is field.info.default or _is_equal(value, field.info.default)
@@ -337,7 +338,7 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     best = min(fitting, key=distance)
     if best.kind not in ("list", "dict"):
         return best
-    # In `list[A] | list[B]`, the union members can only be distinguished by their items.
+    # In `list[A] | list[B]`, the union members can only be distinguished by their element types.
     alike = [member.parts for member in fitting if member.kind == best.kind]
     return Shape(best.kind, best.cls, map(union_of, zip(*alike, strict=True)))
 

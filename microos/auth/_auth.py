@@ -157,7 +157,7 @@ class Auth(Handle):
                 return
             name, owner = login.account, login.client
         requester = None if client in (None, owner) else self.accounts.get(client)
-        # A public client has no secret, so it hasn't proved its identity.
+        # A public client has no secret, so its identity is unverified.
         if requester is not None and not (ADMIN in requester.scopes and requester.has_secret):
             raise UnauthorizedError(
                 f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"

@@ -55,7 +55,7 @@ class AuthDriver(Handle):
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
         access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
         access.learn = self._sync_policy
-        # Without a cluster secret, rules cannot be enforced.
+        # Authorization rules can't be enforced without a cluster secret.
         access.is_known = kernel.settings.secret is None or kernel.local.has_state
         if settings.client_id:
             access.renewed = self.own_token.renewed

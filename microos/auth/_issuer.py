@@ -96,7 +96,7 @@ class TokenIssuer:
         if event.leader is None:
             self._had_leader = self._clock.now()
 
-    # Issuing.
+    # Token issuance.
 
     async def issue(
         self,
@@ -131,8 +131,8 @@ class TokenIssuer:
         current = machine.accounts.get(account.name)
         is_same = current is not None and current.valid_from == account.valid_from
         if not is_same or (login and login not in machine.logins):
-            # The account changed while we were waiting. A token signed now would be valid, even
-            # though the secret or login that it was based on has been invalidated.
+            # The account was modified concurrently. A token signed now would be valid, even though
+            # the credentials used to request it have been invalidated.
             raise UnauthorizedError(
                 f"the account {account.name!r} was changed concurrently; log in again",
                 reason="invalid_grant" if login else "invalid_client",
@@ -199,7 +199,7 @@ class TokenIssuer:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""
         newest = next(reversed(self._log.machine.keys.values()), None)
         if newest is not None and not self.keyring().is_current(newest.encrypted_key):
-            with suppress(ImportError, LimitError):  # This node may lack the `auth` extra.
+            with suppress(ImportError, LimitError):  # The `auth` extra may not be installed.
                 await self.rotate(KEY_TIMEOUT)
 
     # Verification.
@@ -210,7 +210,8 @@ class TokenIssuer:
             return self.tokens.verify(token)
         except tokens.UnknownKeyError:
             async with self._looking_for_key:
-                # Rate-limit lookups: new keys are rare, but anyone can forge an unknown key ID.
+                # Rate-limit key lookups, because new signing keys are rare but an attacker can send
+                # tokens with arbitrary key IDs.
                 if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
                     self._last_key_lookup = self._clock.now()
                     await self._log.catch_up()

@@ -196,11 +196,11 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case IssueCode(_, code):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
-                    # The submitting node's replica was stale, so it accepted an old password.
+                    # The submitting node verified an outdated password against a stale replica.
                     raise _invalid_grant(f"the account {code.account!r} was changed concurrently")
                 if len(self.codes) >= limits.CODES_MAX:
-                    # Evict the oldest code, because rejecting new ones would let a single user lock
-                    # out everyone else.
+                    # Evict the oldest authorization code, because rejecting new codes would let a
+                    # single user lock out everyone else.
                     del self.codes[next(iter(self.codes))]
                 ends = now + CODE_TTL * SECOND
                 self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.

@@ -133,7 +133,8 @@ class AccessPolicy(Handle):
                 `admin` scope or the cluster has no secret.
         """
         if mode == "enforce":
-            self._issuer.keyring()  # Without a cluster secret, no account could obtain a token.
+            # Raises if there is no cluster secret, because no account could then obtain a token.
+            self._issuer.keyring()
         if mode == "enforce" and not any(
             map(is_administrator, self._log.machine.accounts.values())
         ):

@@ -265,7 +265,8 @@ class TokenCodec:
             raise _invalid_token(f"it is for {', '.join(sorted(audience))} only")
         for name in dict.fromkeys([claims.sub, claims.client_id]):
             account = machine.accounts.get(name)
-            # A token may be newer than this node's replica of the accounts.
+            # The token may have been issued after the latest account change that this node has
+            # applied.
             if claims.rev < (machine.revision if account is None else account.valid_from):
                 raise _invalid_token(
                     f"the account {name!r} was changed or deleted after it was issued"

@@ -297,7 +297,7 @@ class Config(Handle):
 
         return tuple(error for error in errors if error not in existing or overlaps(error)), missing
 
-    # Changes to the cluster's documents.
+    # Writes to cluster-wide documents.
 
     @in_caller
     async def set(

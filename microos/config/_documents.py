@@ -212,7 +212,7 @@ class ClusterDocuments:
                 stamp = self._hlc.tick(self._clock.wall())
                 metadata = item.version, self._author(), stamp, "re-encrypt with the new secret"
                 command = PutDocument(*item.key, encode_in_order(new), *metadata)
-                with suppress(ConflictError):  # The concurrent change already used the new secret.
+                with suppress(ConflictError):  # A concurrent write has already used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
 
     def _author(self) -> str:

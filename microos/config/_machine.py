@@ -179,7 +179,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
                 reason="quota",
             )
 
-    # Local reads of the state that this member has applied.
+    # Local reads of this member's applied state.
 
     @property
     def count(self) -> int:
@@ -224,7 +224,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
 
     def dump(self) -> _ConfigState:
         documents = [*self._documents.values(), *self._deleted.values()]
-        # A log entry changes at most one document, so revisions are unique.
+        # Each Raft log entry modifies at most one document, so revisions are unique.
         documents.sort(key=lambda item: item.revision)
         return _ConfigState(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
 

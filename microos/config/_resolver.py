@@ -205,7 +205,7 @@ class ConfigResolver:
     # Files and URLs.
 
     def _add_readers(self, settings: ConfigSettings) -> None:
-        # Imported lazily, because few nodes have such sources.
+        # Import lazily, because few nodes use file or URL sources.
         from microos.config._sources import FileReader, UrlReader, describe_error
 
         for name in settings.files:

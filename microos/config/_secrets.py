@@ -45,7 +45,7 @@ def reencrypt_secrets(value: Any, keyring: Keyring, entropy: Callable[[int], byt
         try:
             return {FIELD: keyring.encrypt_value(keyring.decrypt_value(ciphertext), entropy(12))}
         except DecryptionError:
-            return secret  # The key was retired too early, so this can't be decrypted.
+            return secret  # The encryption key was retired too early, so decryption is impossible.
 
     return resolve(value, [], reencrypt)
 

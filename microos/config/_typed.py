@@ -107,7 +107,7 @@ def _parse_value(text: str, shape: Shape) -> Any:
     if all(accepts_string):
         return text
     # Unless the declared type requires a number, values such as "1.10" and "1234e56" must remain
-    # strings, because parsing them would change their spelling.
+    # strings, because they wouldn't survive a round trip through a numeric type.
     is_open = any(accepts_string) or any(member.kind == "any" for member in members)
     is_respelled = isinstance(value, int | float) and msgspec.json.encode(value) != text.encode()
     is_too_large = isinstance(value, int) and not -(1 << 63) <= value < 1 << 64

@@ -89,7 +89,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     async def read(self, deadline: float) -> _ValueSnapshot:
         cluster, path, namespace = self._resolver.cluster, self._path, self._namespace
         await self._kernel.log.barrier(timeout=self._time_left(deadline))
-        # Read only the cluster's layer, so that local values don't leak into the write.
+        # Read only the cluster layer, so that node-local values don't leak into the write.
         document = cluster.machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
         data = encode_in_order(cluster.plain_at(path, documents, "encrypted"))
@@ -233,8 +233,8 @@ class ConfigValue(Handle, Generic[T]):
         return await in_node(self._update(change, timeout, caller_executor()))
 
     async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
-        # Check authorization now rather than at write time, because `change` is given the current
-        # value.
+        # Check authorization now rather than at write time, because the current value is exposed to
+        # the `change` callback.
         self._cluster.require("config.write", self._namespace, document_name(self._path))
         results: list[T] = []
 
@@ -314,7 +314,7 @@ class DeclaredValues:
             "config.updates", runtime.clock, runtime.random("config.updates"), kernel.tasks.spawn
         )
         kernel.telemetry.add_queues(self._updates.queues)
-        # Each handle remembers its last valid value, so repeated declarations must return the same
+        # Each handle caches its last valid value, so repeated declarations must return the same
         # handle.
         self._cached: Callable[[str, Any, str], ConfigValue[Any]] = lru_cache(limits.CONFIG_VALUES)(
             self._create

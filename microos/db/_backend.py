@@ -315,7 +315,7 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
     else:
         found = {each.name: each for each in entry_points(group=ENTRY_POINT_GROUP)}
         if name not in found:
-            # Don't quote the URL, which may contain a password.
+            # Omit the URL from the error message, because it may contain a password.
             known = ", ".join(sorted({*BUILTIN_BACKENDS, *found}))
             raise ValueError(
                 "a database URL must start with a supported scheme, as in sqlite:///shop.db; got "

@@ -149,7 +149,8 @@ class CassandraBackend:
 
     def _create(self, table: str, columns: str) -> None:
         """Create a table if it doesn't exist."""
-        # A deterministic ID avoids a schema conflict if two nodes create the table concurrently.
+        # A deterministic table ID avoids a schema conflict if two nodes create the table
+        # concurrently.
         id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/{self._keyspace}/{table}")
         self._execute(f"CREATE TABLE IF NOT EXISTS {self._path(table)} ({columns}) WITH id = {id}")
 
@@ -352,7 +353,8 @@ class CassandraBackend:
             except NoHostAvailable:
                 if not may_reconnect:
                     raise
-                # Retrying is safe, because a write was never sent and reads are idempotent.
+                # Retrying is safe, because reads are idempotent and a write can't have been sent
+                # yet.
                 may_reconnect = False
             except driver.ReadFailure as error:
                 if "INDEX_NOT_AVAILABLE" not in str(error) or time.monotonic() > deadline:

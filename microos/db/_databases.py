@@ -221,8 +221,8 @@ class Databases(Handle):
         try:
             await served.connect()
         except (RejectedError, ValueError, ImportError) as error:
-            # If the database that this node used to serve has been replaced, keep running so that
-            # the operator can run `microos db deregister`.
+            # If the underlying database has been replaced since this node last served it, keep
+            # running so that the operator can run `microos db deregister`.
             if not (isinstance(error, ConflictError) and error.reason == "version"):
                 del self._served[name]
                 await served.close()

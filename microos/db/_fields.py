@@ -79,7 +79,8 @@ class IndexedFields:
         values: dict[str, FieldValue] = {}
         for field, value in zip(self.kinds, found, strict=True):
             if self.kinds[field] == "text" and not isinstance(value, str | None):
-                # Within a union, UUIDs and dates are tagged and so don't decode as strings.
+                # Within a union, UUIDs and dates are encoded with a type tag, so they don't decode
+                # as strings.
                 if not isinstance(value, UUID | date):
                     raise RejectedError(
                         f"{self._where}: the record doesn't match the table's schema: "

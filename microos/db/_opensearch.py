@@ -32,8 +32,8 @@ PURGE_BATCH_SIZE = 1000
 """The maximum number of rows that one call to `purge` deletes."""
 
 ROW = {
-    # `_id` isn't sortable and is limited to 512 bytes, so it stores a hash of the record ID, and
-    # `_key` stores the ID itself.
+    # `_id` isn't sortable and is limited to 512 bytes, so store a hash of the record ID in `_id`
+    # and the full ID in `_key`.
     "_key": {"type": "keyword"},
     "_written": {"type": "long"},
     "_created": {"type": "long"},

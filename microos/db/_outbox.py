@@ -79,12 +79,12 @@ async def publish_events(
     async def publish(records: Sequence[EventRecord]) -> None:
         if records:
             await events._append(records[0].topic, records, TIMEOUT)
-            # Delete in bulk, so that the relay queues behind application requests only once.
+            # Delete in bulk, so that the relay only has to wait behind queued application requests
+            # once.
             ids = [record.id for record in records]
             await use(lambda database: database.backend.remove(SCHEMA.name, ids))
 
-    # Also poll for the table, in case the node that created it stopped before its announcement
-    # arrived.
+    # Also poll for the outbox table, in case the node that created it stopped before announcing it.
     list_tables_at = clock.now()
     while not is_announced():
         if clock.now() >= list_tables_at:
@@ -111,8 +111,8 @@ async def publish_events(
                         full[record.topic] = error
         if found.next and records:
             continue
-        # Advance the cursor only past old pages, because a write that hasn't committed yet may
-        # still appear in a recent page.
+        # Only advance the cursor past pages older than the maximum commit delay, because an
+        # uncommitted write may still appear in a more recent page.
         if found.next and found.rows[-1].version < now - COMMIT_DELAY_MAX * 1e6:
             after = found.next
             continue

@@ -182,7 +182,7 @@ class ServedDatabase:
             text = text.replace(secret, "(secret)") if secret else text
         return text
 
-    # Health.
+    # Health checks.
 
     async def check(self) -> None:
         """Run the health check, which reconnects if necessary and purges expired records.
@@ -398,7 +398,7 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         found = await served.use(Database.tables)
         return {name: dict(fields) for name, fields in found.items() if may_read(name)}
 
-    # This isn't idempotent, because a retry could overwrite a later write.
+    # Not marked as idempotent, because a retry could overwrite a later write.
 
     @service.rpc(internal=True, public=True)
     async def write(

@@ -309,8 +309,8 @@ class SQLBackend:
         if query.after is not None:
             value, id = query.after
             if query.order:
-                # The conditions are redundant, but MySQL can only use the index for the first one
-                # and PostgreSQL for the second.
+                # The two conditions are redundant, but MySQL can only use the index with the first
+                # form, and PostgreSQL only with the second.
                 where += f" AND {field} {sign}= ? AND ({field}, _id) {sign} (?, ?)"
                 values += [value, value, id]
             else:
@@ -372,7 +372,8 @@ def check_url(kind: str, name: str | None) -> None:
     Raises:
         ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
-    # An unescaped slash in the password cuts the host short, leaving "@" in the database name.
+    # An unescaped slash in the password terminates the URL's authority component early, leaving "@"
+    # in the database name.
     if not name or "@" in name:
         problem = "no database" if name == "" else "an invalid format or an unknown option"
         raise ValueError(

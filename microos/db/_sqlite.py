@@ -41,8 +41,9 @@ class SQLiteBackend(SQLBackend):
         "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
         "WHERE t.type = 'table' ORDER BY t.name, c.cid"
     )
-    # Take the write lock up front, because a deferred transaction can't upgrade to a write if
-    # another connection has written since its first read.
+    # Acquire the write lock up front, because a deferred transaction can't be upgraded to a write
+    # transaction if another connection has modified the database since the transaction began
+    # reading.
     _begin = "BEGIN IMMEDIATE"
     _max_age = math.inf
 
@@ -67,7 +68,7 @@ class SQLiteBackend(SQLBackend):
             connection = sqlite3.connect(
                 self._path, BUSY_TIMEOUT, isolation_level=None, check_same_thread=False
             )
-            # In WAL mode, readers never wait for writers.
+            # In WAL mode, writers never block readers.
             connection.execute("PRAGMA journal_mode = WAL")
         except sqlite3.Error as error:
             raise type(error)(f"cannot open {os.path.abspath(self._path)!r}: {error}") from error
@@ -93,7 +94,8 @@ class SQLiteBackend(SQLBackend):
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Cursor]:
-        # Serialize writers here, because SQLite's busy handler is unfair and can starve them.
+        # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
+        # writers.
         with self._writing, super()._transaction() as cursor:
             yield cursor
 

@@ -103,7 +103,7 @@ class DatabaseThreadPool:
         return result
 
     async def _wait_first(self, job: _DatabaseJob) -> None:
-        while not job.has_ended:  # The wakeup may belong to an earlier, cancelled job.
+        while not job.has_ended:  # The wakeup may have been meant for an earlier, cancelled job.
             await trio.lowlevel.wait_readable(self._output)
             os.read(self._output, 100)
 

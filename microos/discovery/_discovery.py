@@ -234,7 +234,7 @@ class Discovery(Handle):
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
-    # This node's services.
+    # Local services.
 
     def announce(
         self,
@@ -315,8 +315,8 @@ class Discovery(Handle):
             service, version, port, labels or {}, endpoints, schemas or {}, subscriptions, host
         )
         try:
-            # Check that the record decodes, because a malformed one would prevent peers from seeing
-            # any of this node's services.
+            # Verify that the service record can be decoded, because a malformed record would hide
+            # all of this node's services from its peers.
             decode_record(encode((record,)))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
             raise TypeError(
@@ -351,7 +351,7 @@ class Discovery(Handle):
         self._own = own
         self._kernel.members.announce(data)
 
-    # The cluster's services.
+    # Cluster-wide service catalog.
 
     @any_thread
     def instances(self, service: str) -> tuple[Instance, ...]:

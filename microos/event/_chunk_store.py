@@ -116,7 +116,8 @@ class ChunkStore:
             # files, but replaying the Raft log from that snapshot removes their events anyway.
             await self.remove_old()
             raise
-        if self._needed is not None:  # The last snapshot is valid until the next one is written.
+        # Retain the previous snapshot's chunk files until the new snapshot has been written.
+        if self._needed is not None:
             await self.remove_old(frozenset(needed | self._needed))
         self._needed = needed
 
@@ -125,7 +126,8 @@ class ChunkStore:
         async with self._writing:
             with wrap_os_errors("old events"):
                 for name in await self._disk.names():
-                    # A snapshot from the leader may replace the state between two deletions.
+                    # A snapshot from the leader may replace the state during this loop, so
+                    # recompute the set of live files for each deletion.
                     if name.startswith("events-") and name not in kept | self._current():
                         self._files.discard(name)
                         await self._disk.remove(name)

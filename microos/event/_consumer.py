@@ -265,7 +265,7 @@ class ConsumerCore:
         self._read_omits_partition = False
         has_room = self._bytes < limits.EVENTS_PENDING_BYTES
         for each in self._partitions.values():  # Hot path: up to 64 iterations per event.
-            # `read_until` only advances the partitions that are marked here.
+            # `read_until` only advances partitions whose `is_read` flag is set here.
             each.is_read = (
                 has_room and not each.pending and not each.is_revoked
             ) or self._can_read(each)
@@ -408,7 +408,7 @@ class ConsumerCore:
         else:
             self._ready.append(event)
 
-    # Handling.
+    # Event handling.
 
     @property
     def deadline(self) -> float:
@@ -434,7 +434,8 @@ class ConsumerCore:
         begins, self._startable = self._startable, []
         for event in begins:
             self._deliver(event, work)
-        # Reserve capacity for the events awaiting announcement, or a backlog would starve them.
+        # Reserve handler slots for events whose attempt must be committed before delivery.
+        # Otherwise, a backlog would starve them.
         while self._ready and self._free_slots > len(self._doubtful):
             self._deliver(self._ready.popleft(), work)
         return work
@@ -534,7 +535,7 @@ class ConsumerCore:
         self._running -= 1
         return partition, event
 
-    # Committing.
+    # Committing progress.
 
     @property
     def has_progress(self) -> bool:
@@ -572,7 +573,8 @@ class ConsumerCore:
             releases = each.is_revoked and not each.running
             if each.has_progress or releases or includes_idle:
                 progress.append(self._progress(each, queued, releases=releases))
-                # Queued events can start at any moment, so the next commit includes them again.
+                # Queued events can start running at any time, so include them in the next commit
+                # too.
                 each.has_progress = any(position in each.pending for position in queued)
             if releases:
                 self._drop(each)

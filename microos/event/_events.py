@@ -171,7 +171,8 @@ class Events(Handle):
             "publish", topic, durations=self._durations
         ) as span:
             packed = span._encode_context(0)
-            # Dead letters get a new timestamp too, so that a search for recent events finds them.
+            # Dead letters are also timestamped with the current time, so that they appear in
+            # queries for recent events.
             now = int(self._clock.wall() * 1e6)
             records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]
             for part in in_batches(map(encode, records), lambda record: (record,)):
@@ -213,7 +214,8 @@ class Events(Handle):
         Raises:
             TypeError, ValueError, LimitError: If an argument is invalid.
         """
-        # Stay below the record's limits, to leave room for the fields that a dead letter adds.
+        # Enforce a stricter limit than the record format does, to leave room for dead-letter
+        # metadata.
         for name, text in (("key", key), ("id", id), ("content_type", content_type)):
             require_str(name, text)
             if len(text) > limits.EVENT_STRING_LENGTH // 2:

@@ -245,8 +245,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
             self.groups[body.group] = group
         if group.consumers and set(group.patterns) != set(body.patterns):
-            # Each event is delivered to only one consumer, so it would be lost if that consumer
-            # didn't subscribe to its topic.
+            # Each event is delivered to only one consumer in the group, so it would be lost if that
+            # consumer weren't subscribed to the event's topic.
             raise ConflictError(
                 f"group {body.group!r} has consumers with different topics: "
                 f"{', '.join(group.patterns)}; "
@@ -363,7 +363,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             partition.owner = consumer
         partition.next = consumer if consumer != partition.owner else None
 
-    # Local reads of the state that this node has applied.
+    # Local reads of this node's applied state.
 
     def owned(self, name: str, consumer: ConsumerId) -> dict[int, GroupPartition]:
         """Return a consumer's partitions by number, including those that it must release."""

@@ -86,7 +86,8 @@ class EventLog:
         if isinstance(event, MachineRestored):
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
-        # Don't report entries replayed during startup; an earlier leader has already reported them.
+        # Don't report Raft log entries replayed during startup, because a previous leader has
+        # already reported them.
         reports = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
         if isinstance(event, ChunkRemoved):
             if reports:
@@ -131,7 +132,7 @@ class EventLog:
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         if after < self.machine.last or self._clock.now() >= until:
-            # In all other cases, the wait below provides the checkpoint.
+            # Yield to the scheduler explicitly, because this path may skip the wait below.
             await trio.lowlevel.checkpoint()
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.machine.last:
@@ -288,7 +289,7 @@ class EventLog:
                 if self._kernel.log.leads():
                     free, size = await self._kernel.runtime.disk.space()
                     is_short = free < min(DISK_RESERVE, size * DISK_RESERVE_FRACTION)
-                    # The command also enforces the retention policy.
+                    # The pause command also enforces the retention policy.
                     if is_short or self.machine.is_paused:
                         await self._publisher.pause(is_short)
             except (MicroosError, OSError):

@@ -70,7 +70,8 @@ class EventPublisher:
 
         self._callers += 1
         try:
-            if self._callers == 1:  # No other calls are in progress, so commit without lingering.
+            # There are no concurrent publishers, so skip the batching delay.
+            if self._callers == 1:
                 await self._commit([request], self._clock.now() + timeout)
             else:
                 await self._waiting.update("", self, add, timeout)

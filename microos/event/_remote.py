@@ -70,14 +70,14 @@ class RemoteLog:
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         flags = LONG_POLL if request.wait else 0
-        # Prefer the member that this node follows, which is guaranteed to have every event that
-        # this node has published or read.
+        # Prefer the member that streams its state to this node, because that member is guaranteed
+        # to store every event that this node has published or read.
         member = self._kernel.log.followed
         while True:
             try:
                 member = member or self._choose()
-                # A long poll can't distinguish an idle topic from a broken connection, so abort it
-                # if the state feed fails over to another member.
+                # A long poll can't distinguish an idle topic from a broken connection, so abort the
+                # poll if the state stream fails over to another member.
                 with self._kernel.log.until_following_another(member):
                     reply = await self._kernel.calls.attempt(
                         member, READ, encode(request), deadline, flags=flags

@@ -182,8 +182,8 @@ class ChunkReplication:
         retries, stalled_since = 0, inf
         while True:
             self._wakeup = trio.Event()
-            # Save chunks first, because a snapshot from the leader replaces the Raft log entries
-            # from which they could otherwise be rebuilt.
+            # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
+            # log entries needed to rebuild them.
             with suppress(StorageError):
                 await self._store.flush()
             missing = self._missing()
@@ -201,8 +201,8 @@ class ChunkReplication:
                 for closed in missing
                 for each in inventories.values()
             )
-            # A single round is inconclusive, because a chunk may move from one node to another
-            # between their responses.
+            # A single failed round is inconclusive, because a chunk may move between nodes while we
+            # are querying them.
             if now - stalled_since >= (0.0 if is_absent else UNREACHABLE_AFTER):
                 self._give_up(missing)
             # Until the node has joined, its list of peers is incomplete.
@@ -254,7 +254,8 @@ class ChunkReplication:
                 node_id = self._random.choice(nodes)
                 data = await self._fetch_from(node_id, closed)
                 if data is None:
-                    # Skip this node from now on, to avoid one timeout per chunk.
+                    # Skip this node for the remaining chunks, to avoid a separate timeout for each
+                    # one.
                     sources.pop(node_id, None)
                     continue
                 try:
@@ -291,11 +292,11 @@ class ChunkReplication:
             return None
         return response.body if xxh3(response.body) == closed.digest else None
 
-    # Handing over.
+    # Handover.
 
     async def _include_last_events(self) -> None:
-        # Other nodes may publish forever, so extend the handover only once, after the application
-        # has stopped.
+        # Other nodes may continue publishing indefinitely, so extend the handover range only once,
+        # after the application has stopped.
         if self._handover_end is not None:
             self._handover_end = self._machine.last
 
@@ -381,7 +382,7 @@ class ChunkReplication:
                     self._catching_up[node_id] = max(furthest, each.progress)
             await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
 
-    # Serving.
+    # Request handling.
 
     @property
     def _is_stopping(self) -> bool:
@@ -389,7 +390,7 @@ class ChunkReplication:
 
     def _send_inventory(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
-            self.wake()  # The sender is stopping, so this is the last chance to fetch from it.
+            self.wake()  # The sender is shutting down, so fetch its chunks while we still can.
         closed, assigned = self._machine.closed, self._store.assigned()
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
         declined = closed[-len(assigned) - 1].first if len(assigned) < len(closed) else 0

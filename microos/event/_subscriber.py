@@ -227,7 +227,7 @@ class ConsumerGroups:
     async def expired(self, chunk: EventChunk) -> None:
         """Report, for each group, the unhandled events in a chunk that retention has removed."""
         for name, group in list(self.machine.groups.items()):
-            await trio.lowlevel.checkpoint()  # Counting takes up to 10 ms.
+            await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
             count = group.unhandled(chunk)
             if count:
                 self._expired.labels(name).inc(count)
@@ -248,7 +248,7 @@ class ConsumerGroups:
             other = consumer.declared
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event is delivered to only one handler in the group, so it would be lost if
-                # that handler didn't subscribe to its topic.
+                # that handler weren't subscribed to the event's topic.
                 raise ValueError(
                     f"{declared.name} and {other.name} are both in group {declared.group!r} but "
                     "have different topics; choose another group for one of them, or declare one "
@@ -349,8 +349,8 @@ class GroupConsumer:
     def stop(self) -> None:
         """Stop starting handlers, and release each partition as soon as it is idle."""
         for position, scope in self._attempts.items():
-            # The handler's `on_start` removes the same position. `remove` is atomic, so only one
-            # side wins the race.
+            # This races with the handler's `on_start`, which removes the same position. `remove` is
+            # atomic, so exactly one side succeeds.
             with suppress(KeyError):
                 self._queued.remove(position)
                 scope.cancel()
@@ -438,8 +438,8 @@ class GroupConsumer:
         """Start a task for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
-        # Check the session, because a process that was suspended can reach this point before its
-        # cancellation is delivered.
+        # Recheck the session, because a process that resumes after a long pause can reach this
+        # point before the cancellation is delivered.
         for item in [] if session.lost else core.take(self._clock.now()):
             # Start from an empty context, so that the new task doesn't inherit the previous
             # handler's context variables.
@@ -550,10 +550,11 @@ class GroupConsumer:
             core.committed()
             self.notify()
             for each in self._groups.consumers:
-                # Other consumers may be waiting for their turn to run a suspect in isolation.
+                # Wake the other consumers, which may be waiting to retry a suspected poison event
+                # in isolation.
                 each._progressed.unpark_all()
 
-    # Handling.
+    # Event handling.
 
     async def _process(
         self,
@@ -599,8 +600,8 @@ class GroupConsumer:
             if self._attempts[position].cancelled_caught:
                 error = UnavailableError("the node stopped before the handler started")
             if error is not None:
-                # The handler must not overlap with a retry, whether on this node or on the
-                # partition's next owner.
+                # Wait for the handler to exit, so that it can't run concurrently with a retry on
+                # this node or on the partition's next owner.
                 await activity.wait_ended()
                 if activity.was_interrupted:
                     # The application is probably exiting. Wait for the shutdown to begin, so that

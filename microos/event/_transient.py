@@ -206,7 +206,8 @@ class MessageBus:
             "topic",
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        # Discovery must process membership changes first, so this callback is registered later.
+        # Register this callback after service discovery's, so that the service catalog is updated
+        # first.
         kernel.members.on_change(self._targets.clear)
         self.access.on_change.append(self._check_readers)
 
@@ -232,7 +233,8 @@ class MessageBus:
             with recorder.span("publish", topic, durations=self._durations) as span:
                 await self._send_to_all(topic, packed, receivers, span._encode_context(0))
         else:
-            # Don't start a trace, or a publishing loop would evict the spans of real requests.
+            # Don't start a new trace, because a tight publishing loop would evict request spans
+            # from the span buffer.
             began = recorder.now()
             await self._send_to_all(topic, packed, receivers, b"")
             self._durations.add(topic, "", recorder.now() - began)
@@ -381,13 +383,14 @@ class MessageBus:
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
             self._may_send(envelope.topic, sender)
-            # Readers perform their own check, against the account that they read on behalf of.
+            # Readers perform their own authorization check, using the account on whose behalf they
+            # are reading.
             and (reader is not None or self.access.allows("event.read", envelope.topic))
         ):
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
-        # Check the topic, because this name may have referred to a different subscription before
-        # the node restarted.
+        # Check the topic, because the subscription name may have been reused since the node
+        # restarted.
         if reader is not None and reader.matches(envelope.topic):
             has_room = reader.put(envelope)
         elif subscriber is None:
@@ -479,8 +482,8 @@ class MessageBus:
                 "subscribe to a pattern such as `user.*`, and filter the messages yourself",
                 reason="count",
             )
-        # Announce before registering the reader, so that a failure doesn't leave an entry behind
-        # that would break later announcements.
+        # Announce the subscription before registering the reader, so that a failure doesn't leave a
+        # stale entry that would break later announcements.
         readers = {**self._readers, reader.subscription.name: reader}
         self._announce(readers)
         self._readers = readers

@@ -120,7 +120,8 @@ def create_app(node: Any = None) -> Starlette:
     def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
-    # Starlette runs `def` endpoints in its thread pool, so they can block on the node.
+    # Starlette runs synchronous endpoints in its thread pool, so they can safely make blocking
+    # calls to the node.
 
     def live(request: Request) -> Response:
         try:
@@ -406,7 +407,7 @@ async def _until_stopped(
 
 
 async def _read(reader: StreamReader, timeout: float) -> bytes:
-    # The limit on stream readers bounds the number of these threads, and an abandoned thread exits
+    # The number of threads is bounded by the stream reader limit, and an abandoned thread exits
     # when its reader is cancelled.
     return await anyio.to_thread.run_sync(
         reader.read, timeout, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)

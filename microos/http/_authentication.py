@@ -246,7 +246,8 @@ class WsgiAuthMiddleware:
             headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
             start_response(f"{status} {reason}", headers)
             return [_body(error)]
-        # Run the request in its own context, so that no identity lingers in the server's thread.
+        # Run the request in a copied context, so that its identity doesn't leak into later requests
+        # on the same thread.
         context, acting = copy_context(), acting_as(identity)
         context.run(acting.__enter__)
         try:

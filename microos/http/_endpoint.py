@@ -136,7 +136,8 @@ class HttpCaller(AdminCaller):
         check_scope(self.token, scope)
         if not self.token:
             return None
-        # Service calls need no audit log entry, because their traces already record the account.
+        # Service calls aren't written to the audit log, because their traces already record the
+        # calling account.
         changes = self.path if operation.is_mutation and operation.resource != "call" else ""
         return await self.node._auth.admit(self.token, operation.resource, scope, changes=changes)
 
@@ -251,7 +252,8 @@ class OperationEndpoint:
             meta.missing = [
                 MissingNode(name, "timeout" if state == "alive" else state)
                 for name, state in states.items()
-                # If the operation didn't query every node, infer the missing ones from gossip.
+                # If the operation didn't query every node, use gossip membership state to determine
+                # which nodes are missing.
                 if (state != "alive" if missing is None else name in missing)
             ]
             meta.responded = len(states) - len(meta.missing)

@@ -110,7 +110,7 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         for name, value in (attributes | raw).items()
         if value is not None
     }
-    # The SDK would generate a missing ID, which would defeat deduplication.
+    # If the ID were missing, the SDK would generate one, which would defeat deduplication.
     for name in REQUIRED_ATTRIBUTES:
         if not present.get(name):
             raise ValueError(f"{name}: this required CloudEvents attribute is missing")
@@ -201,8 +201,8 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
         found["traceparent"] = format_traceparent(trace, id, is_sampled=False)
-    # CloudEvents restricts attribute names and values more than our metadata does, so entries such
-    # as those of a dead letter have to be normalized.
+    # CloudEvents has stricter rules for attribute names and values than event metadata does, so
+    # entries such as dead-letter metadata must be normalized.
     for name, text in event.metadata.items():
         name = _other.sub("", name.lower())
         if name not in ("", "data") and (text or name not in _NEVER_EMPTY):

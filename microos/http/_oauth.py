@@ -157,9 +157,9 @@ class AuthorizationServer:
             "/oauth/revoke": ("POST", partial(self._respond, self._revoke)),
             "/oauth/jwks": ("GET", partial(self._respond, self._keys)),
             "/.well-known/oauth-authorization-server": metadata,
-            # For an issuer with a path, RFC 8414 puts the document at the root of the host, which a
-            # mounted application cannot serve. Section 5 of the RFC lets clients fall back to this
-            # location.
+            # If the issuer URL includes a path, RFC 8414 requires the metadata document to be
+            # served from the host's root, which a mounted application can't do. Section 5 of the
+            # RFC allows clients to fall back to this location.
             "/.well-known/openid-configuration": metadata,
         }
         """Maps each path to its allowed methods and its handler."""
@@ -181,7 +181,7 @@ class AuthorizationServer:
         name: str = self._get_node().auth.issuer()
         return name if "://" in name else ENDPOINT.sub("", request.url)
 
-    # Endpoints for clients.
+    # Back-channel endpoints.
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         auth, kind = self._get_node().auth, _required(form, "grant_type")
@@ -283,11 +283,12 @@ class AuthorizationServer:
     ) -> T:
         account = _account(self._get_node().auth, name)
         if account is not None and account.is_user != is_user:
-            # An empty secret always fails, and takes as long as any other wrong secret.
+            # An empty secret is always rejected, and takes as long to verify as any other incorrect
+            # secret.
             secret = ""
         return check(name, secret, address=request.host)
 
-    # Endpoints for browsers.
+    # Browser-facing endpoints.
 
     def _authorize(self, request: OAuthRequest) -> RawResponse:
         try:

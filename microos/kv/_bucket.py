@@ -308,8 +308,8 @@ class Bucket(Handle, Generic[T]):
             nonlocal page
             if not page.names:
                 page = await self._scan_page(start, last, wait)
-            # An external server lists all keys in one page, so read the values in batches to bound
-            # memory use.
+            # An external server returns all keys in a single page, so read the values in batches to
+            # bound memory usage.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
             by_key = dict(zip(keys, names, strict=True))
@@ -587,7 +587,7 @@ class Bucket(Handle, Generic[T]):
         def apply_change(entry: bytes | None) -> bytes:
             ttl_ms = 0
             if entry is None or is_tombstone(entry):
-                value = deepcopy(initial)  # `change` may mutate it, and may be retried.
+                value = deepcopy(initial)  # `change` may mutate its argument and may be retried.
             else:
                 value, ttl_ms = self._decode_value(key, value_of(entry)), expiry_of(entry)
             value = change(value)

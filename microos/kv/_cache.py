@@ -75,8 +75,8 @@ class ResultCache(msgspec.Struct, eq=False):
 
     async def invalidate(self, key: bytes) -> None:
         """Remove a key's value, or the claim of a load in progress."""
-        # Try twice, because the first conflict may be a loader replacing its claim with a stale
-        # value. After a second conflict, both the claim and that value have been replaced.
+        # Try twice, because the first conflict may be caused by a loader replacing its claim with a
+        # stale value. A second conflict means that the stale value has been replaced as well.
         for _ in range(2):
             item = await self.values.read(key)
             if item is None:

@@ -82,7 +82,8 @@ from microos.settings import KvSettings
 ENDPOINT = "microos.kv"
 
 ENDPOINTS: dict[type, str] = {
-    # A relayed write waits for replica requests, so sharing their concurrency limit could deadlock.
+    # Relayed writes use a separate endpoint, because they wait on replica requests and could
+    # deadlock if both shared a concurrency limit.
     CoordinateRequest: "microos.kv.relay",
     ForwardToCoordinator: "microos.kv.forward",
     **dict.fromkeys((WatchKeysRequest, PollKeysRequest), "microos.kv.watch"),
@@ -433,14 +434,15 @@ class StoreDriver:
         try:
             while core.has_effects:
                 effects = core.take()
-                # Deliver results first and outside the `try`, so an error can't leave tasks
-                # hanging.
+                # Deliver results first, outside the `try` block, so that an exception can't leave
+                # waiting tasks blocked forever.
                 for number, result in effects.done:
                     self._finish(number, result)
                 try:
                     self._perform(core, effects)
                 except Exception as error:
-                    # If this loses a response, the peer's request will time out.
+                    # If the error causes a response to be dropped, the peer's request will time
+                    # out.
                     self._kernel.telemetry.internal_error("kv", error)
         finally:
             self._pumping = False
@@ -499,7 +501,7 @@ class StoreDriver:
                 receive(RingResponseReceived(send.token, response), now)
             for send in sends[len(responses) :]:
                 if responses:
-                    self._send(core, send)  # Its response didn't fit in the page.
+                    self._send(core, send)  # Resend, because the response didn't fit in the batch.
                 else:
                     may_have_arrived = not isinstance(outcome, UnavailableError)
                     receive(RingRequestFailed(send.token, may_have_arrived), now)

@@ -212,7 +212,7 @@ class DurableStore:
 
     async def end_update(self, name: bytes) -> None:
         """End an update that wrote nothing, so that the next one can start."""
-        with suppress(MicroosError):  # If this fails, the turn simply times out.
+        with suppress(MicroosError):  # If this fails, the key's reservation simply times out.
             deadline = self._clock.now() + UPDATE_HOLD
             await self._reads.query(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
@@ -243,8 +243,8 @@ class DurableStore:
         kernel = self._kernel
         await kernel.log.wait_joined(deadline)
         while self._settings.require_data_dir and (lacking := kernel.log.volatile_majority()):
-            # Follow the members' setting rather than the local one, so that an unmodified client
-            # works against a test fixture.
+            # Honor the cluster members' `require_data_dir` setting rather than the local one, so
+            # that a client with default settings works against a test cluster.
             if not (await self.usage(deadline)).requires_data_dir:
                 return
             problem = (
@@ -293,7 +293,8 @@ class DurableStore:
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
             self._is_polling = False
-            self._wake_watchers(None)  # If the node has stopped, their next read will raise.
+            # If the node has stopped, each watcher's next read will raise.
+            self._wake_watchers(None)
 
     def _wake_watchers(self, hashes: list[int] | None) -> None:
         for key in self._watchers if hashes is None else hashes:

@@ -76,7 +76,7 @@ def _parts(value: Any) -> Iterator[str | bytes]:
     if value is None:
         return
     if isinstance(value, Enum):
-        # Flag combinations and the members that `_missing_` creates have no name of their own.
+        # Composite flags and pseudo-members created by `_missing_` have no declared name.
         is_declared = type(value).__members__.get(value._name_) is value
         yield value._name_ if is_declared else _digest(value._value_)
     elif isinstance(value, type):
@@ -169,8 +169,8 @@ def _slots(cls: type) -> list[str]:
     return [
         name
         for base in cls.__mro__
-        # Skip these classes, whose slots contain caches and metadata. `_contents` covers their
-        # values.
+        # Skip pathlib and uuid classes, whose slots contain caches and metadata. Their values are
+        # handled by `_contents`.
         if base.__module__.partition(".")[0] not in ("pathlib", "uuid")
         for name, member in vars(base).items()
         if isinstance(member, MemberDescriptorType) and not name.startswith("__")

@@ -36,8 +36,8 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
         if 2 * down >= len(ring.members) and not anti_entropy.has_live_source():
             return ""  # The ring stays paused until the dead nodes return or are removed.
     if all(member.owner != me for member in ring.members):
-        # After a crash, a node may be barred from the ring for minutes (probation). Don't wait for
-        # that if the ring already has enough members.
+        # After a crash, a node may be on probation and excluded from the ring for several minutes.
+        # Don't wait for probation to end if the ring already has enough members.
         on_probation = any(
             view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
         )
@@ -45,8 +45,8 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
             detail = f", which is paused ({ring.paused})" if ring.paused else ""
             return f"waiting to join the store's ring{detail}"
     if ring.number == 1 and core.under_replicated and not ring.paused:
-        # The first ring epoch transfers no data, so wait explicitly to confirm that all of its
-        # owners are alive.
+        # No data is transferred in the first ring epoch, so wait explicitly for confirmation that
+        # all replica owners are alive.
         return "waiting for the other owners of the store's first ring"
     owned, synced = ring.slots_of(me), core.replica.synced
     unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
@@ -91,8 +91,8 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
     if not slots or (not keys and (ring.paused or not kernel.log.has_leader)):
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
-        # Without a Raft quorum the ring can't change, but stopping is still safe if the remaining
-        # owners already store all of this node's data.
+        # The ring can't change without a Raft quorum, but it is still safe to stop if all of this
+        # node's data is already replicated to the remaining owners.
         live = {
             ReplicaOwner(view.node_id, view.boot) for view in recipients if view.state == "alive"
         }
@@ -107,7 +107,8 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         remaining=slots,
         description=description,
         has_recipient=bool(recipients),
-        # Detecting and replacing a dead owner counts as progress, even though no data moves.
+        # Detecting and replacing a dead replica owner counts as progress, even if no data is
+        # transferred.
         marker=(ring.number, len(down), [view.entries_filled for view in recipients]),
         obstacle=_obstacle(kernel, core, recipients, down),
         is_at_risk=store.has_application_data,  # Cached data can be recomputed.

@@ -154,7 +154,7 @@ class KeyWatch(ClosableIterator[S]):
             if version != self._last_version:
                 self._last_version = version
                 return entry
-            # Back off if an owner reported a newer write that hasn't reached a quorum yet.
+            # Back off if a replica reported a newer write that hasn't reached a quorum yet.
             if newest and is_newer(newest, head):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1

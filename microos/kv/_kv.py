@@ -269,7 +269,7 @@ class Kv(Handle):
         access = self._kernel.access
         if self._durable.declared.names and self._kernel.log.has_leader:
             found += (await self._durable.usage(deadline)).buckets
-        else:  # Without a Raft leader we can't check which are empty, so list them all.
+        else:  # Without a Raft leader, we can't filter out empty durable buckets.
             found += self._durable.declared.names
         found = sorted({*found})[:BUCKETS_MAX]
         return [name for name in found if not access.guards_data or access.allows("kv.read", name)]

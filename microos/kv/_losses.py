@@ -136,8 +136,8 @@ class DataLossReporter:
         self._previous, self._ring = self._ring, self._kernel.ring.current()[0]
 
     def _has_application_data(self, departed: tuple[ReplicaOwner, ...]) -> bool:
-        # Consider every owner that stored data, because it may have just handed its keys over to an
-        # owner that then died.
+        # Consider every replica owner that has stored application data, because it may have just
+        # handed its keys over to a node that then failed.
         owners = self._kernel.ring.current()[0].holdings
         return any(owner in owners or owner in departed for owner in self.machine.holders)
 

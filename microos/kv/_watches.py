@@ -131,7 +131,8 @@ class KeyWatches:
                 for head in key.heads.values():
                     if head is not None and is_newer(head, known):
                         return head
-                # An owner without an entry is either lagging or has already purged a tombstone.
+                # A replica with no entry for the key is either lagging or has already
+                # garbage-collected the tombstone.
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
                 is_unsure = may_be_deleted or key.unwatched_at is not None
                 until = self._clock.now() + REREAD_INTERVAL if is_unsure else inf
@@ -216,7 +217,7 @@ class KeyWatches:
         if self._streams.get(stream.owner) is not stream:
             return
         if not stream.names:
-            del self._streams[stream.owner]  # The owner's side expires when polling stops.
+            del self._streams[stream.owner]  # The remote watch expires once polling stops.
             return
         if stream.is_busy or not stream.unsent:
             return

@@ -105,7 +105,7 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
             return record
     event = message_of(record)
     fields = {key: _snapshot_value(value) for key, value in event.fields.items()}
-    # Copy by hand, because the `copy` module doesn't work during interpreter shutdown.
+    # Copy the record manually, because the `copy` module doesn't work during interpreter shutdown.
     copied = object.__new__(logging.LogRecord)
     copied.__dict__ = {**record.__dict__, "msg": StructuredMessage(event.text, fields), "args": ()}
     return copied
@@ -221,7 +221,7 @@ def _encode_line(line: dict[str, Any]) -> str:
         longest = max(line, key=lambda key: len(line[key]) if isinstance(line[key], str) else 0)
         if isinstance(line[longest], str) and len(line[longest]) > TEXT_MAX:
             line[longest] = f"{line[longest][: len(line[longest]) // 2]}…"
-        else:  # No string is long enough to shorten, so drop half of the fields.
+        else:  # No string is long enough to truncate, so drop half of the fields.
             line = dict(list(line.items())[: len(line) // 2])
         text = msgspec.json.encode(line).decode()
     return text

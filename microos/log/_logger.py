@@ -324,7 +324,7 @@ class Logger:
         record: logging.LogRecord
         if make is logging.LogRecord:
             record = FastLogRecord(name, level, call_site, event, error or None)
-        else:  # Libraries such as OpenTelemetry install a factory that adds attributes.
+        else:  # Libraries such as OpenTelemetry install a custom log record factory.
             record = make(
                 name, level, call_site.path, call_site.line, event, (), error, call_site.function
             )

@@ -147,7 +147,7 @@ class BackgroundHandler(logging.Handler):
         buffer = BackgroundSender(
             "microos-log",
             _add_to_buffer,
-            do_nothing,  # The outputs report records that can't be formatted.
+            do_nothing,  # Formatting errors are already reported by the log outputs.
             capacity=limits.LOG_LINES_MAX,
             after_fork=do_nothing,
         )

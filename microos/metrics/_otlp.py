@@ -91,7 +91,8 @@ class OtlpExporter(PeriodicExporter):
         resource = Resource.create({**names, "process.pid": os.getpid()}).merge(variables)
         scope = InstrumentationScope("microos", version("microos"))
         data = otel.ScopeMetrics(scope, metrics, "")
-        # Create an exporter each time, so that a forked child never uses its parent's connection.
+        # Create a new exporter for each export, so that a forked child never reuses its parent's
+        # connection.
         exporter = OTLPMetricExporter(self._url)
         exporter.export(otel.MetricsData([otel.ResourceMetrics(resource, [data], "")]))
         exporter.shutdown()

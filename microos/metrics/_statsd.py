@@ -75,7 +75,8 @@ class StatsdEncoder:
         for family in families:
             for sample in family.samples:
                 name, tags = self._name_of(family, sample.labels)
-                key = family.name, sample.labels  # Escaping can give several series the same name.
+                # Distinct series may have the same name after escaping.
+                key = family.name, sample.labels
                 if isinstance(sample.value, Distribution):
                     scale = 1000.0 if family.name.endswith("_seconds") else 1.0
                     yield from self._histogram(key, name, tags, sample.value, scale)
@@ -83,7 +84,8 @@ class StatsdEncoder:
                     yield from self._counter(key, name, tags, sample.value)
                 else:
                     if sample.value < 0.0 and self._dialect != "dogstatsd":
-                        # StatsD reads a negative value as a decrement, so reset the gauge first.
+                        # StatsD interprets a negative gauge value as a decrement, so reset the
+                        # gauge to zero first.
                         yield f"{name}:0|g{tags}"
                     yield f"{name}:{_format_number(sample.value)}|g{tags}"
 
@@ -98,14 +100,14 @@ class StatsdEncoder:
         if self._dialect == "statsd":
             return ".".join([name, *(value for _, value in pairs)]), ""
         if self._dialect == "telegraf":
-            # An empty tag value makes Telegraf drop the line.
+            # Telegraf discards lines that contain an empty tag value, so substitute a placeholder.
             return ",".join([name, *(f"{label}={value or '_'}" for label, value in pairs)]), ""
         tags = ",".join(f"{label}:{value}" for label, value in pairs)
         return name, tags and f"|#{tags}"
 
     def _counter(self, key: Key, name: str, tags: str, value: float) -> Iterator[str]:
         before = self._counters.get(key, 0.0)
-        # After a reset, the entire value is the delta.
+        # If the counter was reset, its current value is the delta.
         change = value - before if value >= before else value
         self._new_counters[key] = value
         if change:

@@ -166,7 +166,7 @@ class PlatformEvents:
         self._queue = others
         return taken
 
-    # Events about this node.
+    # Local node events.
 
     def _joined(self, _: NodeReady) -> None:
         self._ready.set()
@@ -203,7 +203,7 @@ class PlatformEvents:
             }
             self._add("breaker.opened", event.endpoint, value)
 
-    # Events that all members observe.
+    # Cluster-wide events, which every member observes.
 
     def _members_changed(self) -> None:
         before = self._members
@@ -214,7 +214,8 @@ class PlatformEvents:
                 continue
             if node_id == self._kernel.node_id:
                 self._services_changed(member)
-            # A restarted node publishes its own events, so only compare within one boot ID.
+            # A restarted node publishes its own events, so only compare member states that have the
+            # same boot ID.
             elif old is not None and old.boot == member.boot:
                 was_here, is_here = (
                     old.state <= MemberState.SUSPECT,
@@ -257,7 +258,7 @@ class PlatformEvents:
         self._add_from_log("ring.changed", "", value, event.revision)
 
     def _lock_lost(self, event: LockLost) -> None:
-        if event.token:  # Without a token, the lock was requested but never held.
+        if event.token:  # A lock without a fencing token was requested but never acquired.
             value = {
                 "name": event.name,
                 "namespace": event.namespace,

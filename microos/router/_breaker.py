@@ -216,7 +216,7 @@ class CircuitPermit:
 
     def succeeded(self, now: float) -> None:
         """Record that the instance responded."""
-        circuit, self._circuit = self._circuit, None  # Inlines `_take_circuit` on the hot path.
+        circuit, self._circuit = self._circuit, None  # `_take_circuit`, inlined for performance.
         if circuit is None or circuit.generation != self._generation:
             return
         if circuit.succeed(now):

@@ -127,8 +127,8 @@ class SelectedInstance:
     def _begin(self) -> None:
         endpoint, now = self._endpoint, self._clock.now()
         endpoint.calls += 1
-        # Check again: since the instance was selected, it may have left the cluster, or another
-        # thread may have started probing its circuit.
+        # Recheck the instance, because it may have left the cluster since it was selected, or
+        # another thread may have started probing its circuit breaker.
         if endpoint.may_call(self._candidate, now):
             self._attempt = RoutedAttempt(endpoint, self._candidate, now)
 

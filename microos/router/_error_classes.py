@@ -63,17 +63,19 @@ def capture(error: MicroosError) -> None:
 
 def _attributes(error: MicroosError) -> dict[str, object]:
     state: Any = object.__getstate__(error)
-    attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}  # With slots.
-    # Only send `args` if it contains scalars. Other values are constructor arguments, and encoding
-    # them here would bypass their declared types.
+    # The state is a tuple if the class defines `__slots__`.
+    attributes = {**state[0], **state[1]} if isinstance(state, tuple) else {**state}
+    # Only send `args` if all of its items are scalars. Non-scalar items are constructor arguments,
+    # and encoding them here would bypass their declared types.
     if all(isinstance(argument, str | int | float | None) for argument in error.args):
         attributes["args"] = error.args
     return {name: value for name, value in attributes.items() if _is_field(name)}
 
 
 def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
-    # Fall back rather than fail, because the error must still reach the caller. An attribute's type
-    # may differ from that of the parameter with the same name, as in `self.user = user.id`.
+    # Fall back to another encoding on failure, because the error must still reach the caller. An
+    # attribute's type may differ from the type of the corresponding constructor parameter, as in
+    # `self.user = user.id`.
     with suppress(Exception):
         return DECLARED + _codec(kind, name).encode(value)
     with suppress(Exception):
@@ -99,13 +101,14 @@ def _restore(base: MicroosError) -> MicroosError:
     if sent is None:
         return base
     known = {}
-    for kind in _subclasses(type(base)):  # If names collide, the newest class wins.
+    # On a name collision, the most recently defined class takes precedence.
+    for kind in _subclasses(type(base)):
         name, *aliases = _names(kind)
         known[name] = kind
         for alias in aliases:
             known.setdefault(alias, kind)
     for name in filter(known.__contains__, sent.names):
-        with suppress(Exception):  # Its `__new__` may require arguments.
+        with suppress(Exception):  # A custom `__new__` may require arguments.
             error = _rebuild(known[name], base, sent.fields)
             if name == sent.names[0]:
                 del vars(error)[RECEIVED]
@@ -143,7 +146,7 @@ def _subclasses(kind: type[MicroosError]) -> Iterator[type[MicroosError]]:
         yield from _subclasses(subclass)
 
 
-# Both sides.
+# Shared helpers.
 
 
 def _names(kind: type) -> list[str]:

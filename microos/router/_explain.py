@@ -95,7 +95,8 @@ def _demotion_reasons(
         scope = "region"
     elif view.near is not None and view.near.zone and instance.zone != view.zone:
         scope = "zone"
-    is_unreachable = instance.state == "unreachable"  # Its health is then critical too.
+    # Unreachable instances also report critical health.
+    is_unreachable = instance.state == "unreachable"
     function = endpoint.name.rpartition(".")[2]
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     is_announced = function == "*" or any(function in i.endpoints for i in view.instances.values())

@@ -98,12 +98,12 @@ class HedgedRequest:
                 now, key=call.key, only=call._only, tried=tried, declined=retry_state.declined
             )
         except MicroosError:
-            return  # All circuits are open.
+            return  # All circuit breakers are open.
         if candidate is None or candidate.node_id in tried:
             return
         is_last_resort = all(attempt.is_orphaned for attempt in (first, *self._in_flight))
         if endpoint.view.unhealthy.get(candidate.node_id) == "critical" and not is_last_resort:
-            return  # Unhealthy instances are only a last resort.
+            return  # Unhealthy instances are only used as a last resort.
         if not retry_state.hedge(now, endpoint.view.budget):
             return
         endpoint.retries += 1
@@ -122,7 +122,9 @@ class HedgedRequest:
             request.call.instance = hedge.instance
             self._waiter.settle(outcome)
             request.cancel()
-            request.attempt.timed_out(now)  # The hedge won despite starting later.
+            # The hedged request started later but finished first, so count the original attempt as
+            # a timeout.
+            request.attempt.timed_out(now)
         if isinstance(outcome, MicroosError):
             hedge.failed(outcome, now)
         else:

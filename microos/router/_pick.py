@@ -193,8 +193,8 @@ class LoadBalancer:
         self.candidates = tuple(self._by_node[node] for node, _ in instances)
         present = {node: None for node, _ in instances}
         removed = [node for node in self._by_node if node not in present]
-        # Clear the history of removed instances, or we would still report them as failing after
-        # they rejoin.
+        # Clear the failure history of removed instances, so that they aren't reported as failing
+        # when they rejoin.
         self.reset_failures(removed)
         for node in removed:
             del self._by_node[node]
@@ -341,8 +341,8 @@ class LoadBalancer:
             score *= 1.0 + NOISE * random()
             if now - c.oldest_at > LATE_MIN:
                 self._suspect_if_late(c, now)
-            # Rank suspects separately instead of penalizing their score, because a long queue on a
-            # healthy instance could outweigh any penalty.
+            # Rank suspected instances separately instead of penalizing their scores, because a long
+            # queue on a healthy instance could outweigh any fixed penalty.
             rank = (now < c.suspect_until) + 2 * c.is_gossip_suspect
             if rank < lowest or (rank == lowest and score < least):
                 best, least, lowest = c, score, rank

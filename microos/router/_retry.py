@@ -123,7 +123,8 @@ class RetryState:
         if never_started(error):
             return True
         cause = root_cause(error)
-        # Don't retry if the callee itself timed out, since a retry would have even less time.
+        # Don't retry if the callee itself timed out, because even less time would remain before the
+        # deadline.
         timed_out = isinstance(cause, UncertainError) and cause.reason == "deadline"
         had_no_time = timed_out and error._load is not None
         return self._idempotent and isinstance(cause, TRANSIENT) and not had_no_time

@@ -197,7 +197,8 @@ class Routes(Handle):
         reduced = {**shares, version: 0.0}
 
         def change(splits: TrafficSplits) -> TrafficSplits:
-            # If the split was modified concurrently, leave it for the next analysis to evaluate.
+            # If the traffic split was modified concurrently, leave it unchanged until the next
+            # analysis.
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:

@@ -144,7 +144,7 @@ class ServiceView:
         removed = self.balancer.sync(
             [(i.node, i.state != "alive" or i.node in failing) for i in instances]
         )
-        # Forget failures recorded while an instance was unreachable, since they no longer reflect
+        # Discard failures recorded while an instance was unreachable, since they no longer reflect
         # its health.
         self.balancer.reset_failures(returned)
         for endpoint in self.endpoints.values():
@@ -565,7 +565,8 @@ class RoutedAttempt:
         elif isinstance(error, UnavailableError | UncertainError):
             self._record_failure(1.0, now, str(error))
         elif load is not None and self._permit is not None:
-            # The caller or the handler is at fault, not the instance.
+            # The error was caused by the request or the handler, so it doesn't count against the
+            # instance's circuit breaker.
             self._permit.succeeded(now)
 
     def upstream_failed(self, now: float) -> None:
@@ -575,8 +576,9 @@ class RoutedAttempt:
         self._avoid_briefly(now)
 
     def _avoid_briefly(self, now: float) -> None:
-        # The instance may be partitioned from its dependency, so prefer other instances for now.
-        # Leave its circuit closed, because other requests to it may still succeed.
+        # The instance may be unable to reach one of its dependencies, so temporarily prefer other
+        # instances. Leave its circuit breaker closed, because other requests to it may still
+        # succeed.
         self._balancer.failed(self._candidate, now, 1.0)
         if self._permit is not None:
             self._permit.succeeded(now)

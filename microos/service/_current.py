@@ -154,7 +154,7 @@ class call_context(HandlerDeadline):
         if kind is None:
             self._end()
         else:
-            after_abandoned(self._end)  # A cancelled `def` handler keeps running.
+            after_abandoned(self._end)  # Synchronous handlers keep running after cancellation.
         _acting.reset(self._user_token)
         current_deadline.reset(self._deadline_token)
         _call.reset(self._call_token)

@@ -100,7 +100,7 @@ class TypedContract:
         Raises:
             TypeError: If more than one argument is an async iterator.
         """
-        for argument in arguments:  # Hot path: most calls have no stream.
+        for argument in arguments:  # Hot path: most calls have no stream argument.
             if hasattr(argument, "__aiter__"):
                 break
         else:
@@ -294,7 +294,8 @@ class Endpoint(TypedContract):
                 arguments.append(codec.decode(part, format, is_foreign=is_json))
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
-        if self._has_field_defaults:  # Or the handler's default would be a `FieldInfo`.
+        # Fill in the defaults explicitly, or the handler would receive `FieldInfo` objects.
+        if self._has_field_defaults:
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
 

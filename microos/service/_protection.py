@@ -157,8 +157,8 @@ class ConcurrencyLimiter:
         is_late = elapsed > LATE_FRACTION * (deadline - started)
         self._late += SMOOTHING * (is_late - self._late)
         if is_late:
-            # Ignore calls that started before the last decrease, since they don't reflect the new
-            # limit.
+            # Ignore calls that started before the concurrency limit was last reduced, since their
+            # latency doesn't reflect the new limit.
             if self._late > 0.5 and started >= self._reduced_at:
                 self.limit = max(LIMIT_MIN, self.limit * DECREASE_FACTOR)
                 self._reduced_at = started + elapsed

@@ -62,8 +62,8 @@ class _SubscriberEndpoint(Endpoint):
 
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
         super().__init__(service, handler, internal=True, timeout=timeout)
-        # The `Event` is sent separately from its value, so decode `Event[Order]` as a plain
-        # `Event`.
+        # The event envelope and its payload are passed separately, so decode `Event[Order]` as a
+        # plain `Event`.
         self.parameters = tuple(
             msgspec.structs.replace(each, kind=Event) if get_origin(each.kind) is Event else each
             for each in self.parameters

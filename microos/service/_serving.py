@@ -343,7 +343,7 @@ def _bind(
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)
-            except (Exception, SystemExit) as error:  # A handler must not exit the process.
+            except (Exception, SystemExit) as error:  # A handler must not terminate the process.
                 failure = boundary.error_for_caller(endpoint, error)
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
@@ -414,7 +414,7 @@ def _bind_function(
     return lambda *arguments: in_context(activity_context(), run(*arguments))
 
 
-# These functions run in the application's thread, in an `async def` and a `def` variant.
+# These functions run in the application's thread. Each has an async and a sync variant.
 
 
 async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:

@@ -77,8 +77,8 @@ class Stream(ClosableIterator[T]):
         try:
             item = await in_node(self._next())
         except UnavailableError as error:
-            # A stopped node reports that nothing was executed, but that only applies to this read.
-            # The handler may have started long before.
+            # A stopped node's error implies that the call was never executed, but that is only true
+            # of this read. The handler may already have started.
             if error.reason == "stopped" and self._is_started:
                 raise _node_stopped_error() from error
             raise

@@ -129,6 +129,6 @@ class LeaderTasks:
             delay = RESTART_BACKOFF.delay(restarts)
             self._observe("sync", LeaderTaskEnded(task.election, reason, delay, trace))
             await self._clock.sleep_until(self._clock.now() + delay)
-            # After a lost lease, the previous run may still be executing in its thread.
+            # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()
             restarts += 1

@@ -391,7 +391,7 @@ class Lock(Handle):
     async def __aenter__(self) -> Lease:
         if self._session is not None:
             raise RuntimeError("a lock can be entered only once; call node.sync.lock() again")
-        if self._namespace == LEADERS:  # Don't trace a campaign, which may take days.
+        if self._namespace == LEADERS:  # Don't trace leader elections, which can wait for days.
             lease = await self._acquire()
         else:
             with self._kernel.telemetry.recorder.span(
@@ -438,7 +438,7 @@ class Lock(Handle):
             if error is None:
                 raise
 
-    # State machine events that concern this owner.
+    # State machine events for this lock owner.
 
     def _on_granted(self, token: FencingToken) -> None:
         self._token = token
@@ -464,8 +464,9 @@ class Lock(Handle):
     async def _acquire(self) -> Lease:
         """Acquire the lock, unless the node shuts down first."""
         leases = self._kernel.shutdown.leases
-        # Elections stop as soon as shutdown begins, because a new leader would start new work.
-        # Ordinary locks remain available longer, because running code may need them to finish.
+        # Leader elections stop as soon as shutdown begins, because a newly elected leader would
+        # start new work. Ordinary locks remain available for longer, because in-flight work may
+        # need them to complete.
         phase = leases.stopping if self._namespace == LEADERS else leases.closed
         if not phase.is_reached:
             leases.expect_release(self)
@@ -485,7 +486,7 @@ class Lock(Handle):
 
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         started = self._clock.now()
-        # Even with wait=0, the request needs time for a round trip to the leader.
+        # Even with wait=0, allow enough time for a round trip to the Raft leader.
         request_deadline = started + (self._wait if self._wait > 0 else self._sync._settings.wait)
         while True:
             session = self._session = await self._kernel.log.session(
@@ -498,7 +499,8 @@ class Lock(Handle):
             except MicroosError:
                 if not session.lost or self._clock.now() >= started + self._wait:
                     raise
-                # The session expired, for example during a partition, so rejoin the queue.
+                # The session expired, for example during a network partition, so rejoin the wait
+                # queue.
 
     async def _acquire_in(
         self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
@@ -524,7 +526,7 @@ class Lock(Handle):
         except BaseException:
             self._unregister(session)
             if self._is_submitted:
-                # Leave the queue, or release the lock if it was granted in the meantime.
+                # Leave the wait queue, or release the lock if it was granted in the meantime.
                 self._start_release(
                     session, CancelAcquire(self._namespace, self._name, self._owner)
                 )

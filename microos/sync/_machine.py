@@ -247,8 +247,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             del self._locks[key]
 
     def _next_token(self, stamp: CommandStamp) -> FencingToken:
-        # A token exceeds the log index by at most the number of waiters. Every waiter was queued by
-        # its own log entry, so tokens can't grow faster than the Raft log.
+        # A fencing token exceeds the Raft log index by at most the number of waiters. Each waiter
+        # was enqueued by a separate log entry, so tokens can't grow faster than the log.
         token = max(pack_position(stamp.epoch, stamp.index), self._last_token + 1)
         self._last_token = FencingToken(token)
         return self._last_token
@@ -262,7 +262,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         if not claims:
             del self._claims_by_session[claimant[0]]
 
-    # Local reads of the state that this node has applied.
+    # Local reads of this node's applied state.
 
     def owner(self, namespace: str, name: str) -> LockOwner | None:
         """Return the owner that acquired a lock first, or None if the lock is free."""

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-# pytest loads this module in every project, so the fixtures import everything else lazily.
+# pytest loads this plugin wherever microos is installed, so the fixtures import their dependencies
+# lazily.
 
 
 @pytest.fixture

@@ -367,8 +367,8 @@ class Traces(Handle):
     # Storing.
 
     async def _run(self) -> None:
-        # Run this task inside an internal span that never ends. Otherwise, a failure to store a
-        # trace would itself be traced, producing yet another trace to store.
+        # Run this task inside a long-lived internal span. Otherwise, a failure to store a trace
+        # would itself be traced, creating a feedback loop.
         with self._recorder.span(INTERNAL, BUCKET)._as_current():
             await self._store_retained()
 

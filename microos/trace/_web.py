@@ -53,8 +53,8 @@ def hide_from_server(
             variable.reset(token)
 
     def send_hidden(message: Any) -> Awaitable[None]:
-        # Don't hide the variable for `http.response.start`: servers write their access log during
-        # that call, and the line should include the request's trace ID.
+        # Leave the trace context visible for `http.response.start`, because servers write their
+        # access log entry during that call, and the entry should include the request's trace ID.
         return send(message) if message["type"] == "http.response.start" else hidden(send, message)
 
     return partial(hidden, receive), send_hidden

@@ -241,8 +241,8 @@ async def issue(
         export MICROOS_TOKEN="$(microos token issue ann)"
         microos token issue billing --scope orders:read --ttl 5m < secret
     """
-    # Passing an empty client address makes all local processes share one rate limit for failed
-    # logins.
+    # Pass an empty client address, so that all local processes share the same failed-login rate
+    # limit.
     token = await node.auth.issue(
         name, secret, scopes=scopes, audience=audience, ttl=ttl, address=""
     )

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 @operation(
     "backup",
     scope=ADMIN,
-    # Stale backups need no token, because they are meant for a cluster that has lost its quorum and
-    # so can't issue one. The client has already authenticated, either with the cluster secret or as
-    # the user who runs the node.
+    # Stale backups don't require an access token, because they are intended for clusters that have
+    # lost quorum and can't issue tokens. The client has already authenticated, either with the
+    # cluster secret or as the OS user that runs the node.
     scope_for=lambda given: "" if given.get("stale") is True else ADMIN,
     mutates=False,
     binary=True,
@@ -49,8 +49,8 @@ async def backup(
         yield data[start : start + limits.MIB]
 
 
-# The backup is uploaded in chunks, so that the node can authorize the client before it buffers much
-# data.
+# The backup is uploaded in chunks, so that the node can authorize the client before buffering a
+# large amount of data.
 @operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
 async def restore(
     node: Node,

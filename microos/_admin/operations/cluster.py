@@ -163,7 +163,7 @@ async def doctor(
     return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
 
 
-# The node's token grants read access to the whole cluster, so `node:read` isn't enough.
+# The returned token grants cluster-wide read access, so the `node:read` scope isn't sufficient.
 @operation("console", scope=ADMIN_READ)
 async def console(node: Node) -> ConsoleAccess:
     """Print the URL of the web console.
@@ -179,7 +179,7 @@ async def console(node: Node) -> ConsoleAccess:
     return ConsoleAccess(node._http_address, node.http_token)
 
 
-# This operation is a stream so that heartbeats prevent a client timeout during a long handover.
+# This is a streaming operation, so that heartbeats prevent a client timeout during a long handover.
 @operation(
     "leave",
     scope="node:write",
@@ -205,8 +205,9 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     import trio
 
     _check_may_leave(node)
-    # The node must finish leaving even if the client disconnects. Its process exits once the
-    # departure is confirmed, so the response must be sent first.
+    # Shield against cancellation, because the node must finish leaving even if the client
+    # disconnects. The process exits once the departure is confirmed, so the response must be sent
+    # first.
     with trio.CancelScope(shield=True):
         try:
             await node.leave()
@@ -224,7 +225,8 @@ def _check_may_leave(node: Node) -> None:
         RejectedError: If it isn't safe for the node to leave yet.
     """
     now = node.statistics()
-    # In a two-voter cluster, either voter can leave, because the remaining one forms a majority.
+    # In a two-voter cluster, either voter can leave, because the remaining voter forms a majority
+    # on its own.
     if now.name in now.voters and len(now.voters) > 2 and not now.voters_may_fail:
         raise RejectedError(
             f"node {now.name!r} cannot leave now: too many of the {len(now.voters)} voters are "

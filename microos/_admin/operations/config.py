@@ -90,8 +90,8 @@ async def list_documents(node: Node) -> list[str]:
     return list(node.config.paths())
 
 
-# Secrets are never sent as plaintext, because the user who runs a node can connect to it without
-# the cluster secret. Instead, the CLI decrypts them locally.
+# Secrets are never sent in plaintext, because the OS user that runs a node can connect to it
+# without the cluster secret. Instead, the CLI decrypts secret values locally.
 @operation("config.get", scope="config:read", binary=True, show=value_only)
 async def get(
     node: Node,
@@ -231,7 +231,7 @@ async def set_value(
         written.version = await config.set(
             path, value, if_version=if_version, reason=reason, secret=secret, timeout=timeout
         )
-    with suppress(MicroosError):  # An account may be allowed to write a value but not to read it.
+    with suppress(MicroosError):  # The account may have write-only access to this value.
         if dry_run:
             written.version = config.read(path, secrets="masked").version
         for source in config.sources(path):
@@ -328,7 +328,8 @@ async def diff(
     "config.rollback",
     scope="config:write",
     http="POST /config/{path}/rollback",
-    # The built-in documents are managed by other commands, which require other scopes.
+    # Built-in config documents are normally managed by dedicated commands with their own scopes, so
+    # rolling one back requires the admin scope.
     scope_for=lambda given: ADMIN if given.get("namespace") == "microos" else "config:write",
     show=_show_written,
 )

@@ -228,7 +228,7 @@ async def search(
     since: UnixTime = 0.0,
     until: UnixTime = 0.0,
     after: Annotated[Position | None, HIDDEN] = None,
-    # The command requests one extra event to find out whether there are more than it prints.
+    # Allow one extra event, which the CLI requests to detect whether its output is truncated.
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
     caller: AdminCaller,

@@ -119,8 +119,8 @@ async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)
     status, reports = cluster.statistics, cluster.traffic.reports.nodes
-    # Cached reports may be slightly stale, so measure lag against the most advanced report rather
-    # than against this node's current index.
+    # Cached reports may be slightly stale, so measure replication lag against the highest reported
+    # index rather than this node's current index.
     newest = max((report.applied for report in reports.values()), default=0)
     lags = {name: newest - report.applied for name, report in reports.items()}
     names = (*sorted(status.voters), *sorted(status.learners))

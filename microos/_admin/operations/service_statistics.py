@@ -43,7 +43,7 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
     """Return the services and the calls between them."""
     cluster = await ClusterView.with_traffic(caller, span)
     traffic, entries = cluster.traffic, []
-    # Also include callers that aren't services, and called services that have no instances.
+    # Also include non-service callers, and services that received calls but have no instances.
     ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
@@ -83,7 +83,8 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
     instances, calls = cluster.services[name], cluster.traffic.of_service(name)
     split = cluster.node.routes.all().get(name, {})
     counts = Counter(instance.version for instance in instances)
-    # Versions without an explicit share split the remaining traffic by instance count.
+    # Versions without an explicit traffic share split the remainder in proportion to their instance
+    # counts.
     others = sum(count for version, count in counts.items() if version not in split)
     rest = 1.0 - sum(share for version, share in split.items() if version in counts)
     return ServiceTraffic(

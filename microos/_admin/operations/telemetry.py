@@ -114,8 +114,8 @@ async def logs(
         limit=limit,
         timeout=timeout / 2,
     )
-    # Log lines can outlive their trace's spans, so resolve an abbreviated trace ID against the
-    # lines themselves.
+    # A trace's spans may be evicted before its log lines, so resolve an abbreviated trace ID
+    # against the log lines.
     if trace:
         unique_id("trace", trace, (line.trace for line in page.lines))
     return page

@@ -175,7 +175,8 @@ class NodeClock:
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:
             return do_nothing
-        alarm = SimulationTimer(fn)  # This stays cancellable even while the gate is delaying it.
+        # The timer can still be cancelled while the gate is delaying it.
+        alarm = SimulationTimer(fn)
         timer = self._sim.at(self._machine_clock.when(at), lambda: self._gate(alarm.fire))
 
         def undo() -> None:

@@ -193,7 +193,7 @@ class Cluster:
         self._first = nodes if first is None else first
         self._nursery: trio.Nursery | None = None
 
-    # Running.
+    # Running scenarios.
 
     def _run(
         self, scenario: Callable[[Cluster], Awaitable[None]], within: float = SCENARIO_TIMEOUT
@@ -333,7 +333,7 @@ class Cluster:
         assert leaders, "no running node is leader"
         return max(leaders, key=lambda number: self[number].statistics().raft_term)
 
-    # Faults.
+    # Fault injection.
 
     def crash(self, number: int, *, silent: bool = False, power: bool = True) -> None:
         """Kill a node's process.

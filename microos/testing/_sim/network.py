@@ -93,7 +93,8 @@ class SimulatedNetwork:
         pairs = permutations(regions, 2)
         self._distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
 
-    # Faults. Cuts are reference-counted, because several faults may cut the same link.
+    # Fault injection. Link outages are reference-counted, because several faults may affect the
+    # same link.
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop everything sent from `sender` to `receiver`."""
