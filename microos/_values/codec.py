@@ -29,11 +29,12 @@ _PACK: dict[Format, Callable[[Any], bytes]] = {
 }
 _PACK_PROBLEMS: dict[type, str] = {
     UnicodeEncodeError: "a string contains a lone surrogate; pass bytes instead",
-    OverflowError: "an integer does not fit into 64 bits; pass a Decimal or a string",
+    OverflowError: "integer is out of the 64-bit range; use a Decimal or a string instead",
 }
 _LOSSY_ROUND_TRIP = (
-    "the value would be read back differently; make validators idempotent, serializers lossless "
-    "and union members distinguishable, and do not exclude fields that contain data"
+    "the value does not survive a serialization round trip; make sure that validators are "
+    "idempotent, serializers are lossless, union members are distinguishable and no populated "
+    "fields are excluded"
 )
 
 
@@ -65,9 +66,9 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
         problem = " ".join(str(error).split())
         remedy = SUPPORTED
         if "unions" in problem:
-            remedy = "make its members pydantic models, or msgspec Structs with tag=True"
+            remedy = "union members must be pydantic models or msgspec Structs with tag=True"
         elif "ForwardRef" in problem:
-            remedy = "name classes directly, and declare a recursive alias with TypeAliasType"
+            remedy = "avoid forward references, and declare recursive aliases with TypeAliasType"
         raise TypeError(
             f"{where}: the type {type_name(hint)} is not supported: {problem}; {remedy}"
         ) from error
@@ -302,8 +303,8 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
         return None
     if "msgspec" in requires:
         raise TypeError(
-            "it mixes pydantic annotations with a feature that only msgspec supports (a Struct, "
-            "an attrs class, msgspec.Meta, an init=False field or a SQLModel table)"
+            "pydantic annotations cannot be combined with msgspec-only features (Structs, attrs "
+            "classes, msgspec.Meta, init=False fields or SQLModel tables)"
         )
     try:
         from microos._values.pydantic_support import PydanticValidator

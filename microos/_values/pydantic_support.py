@@ -208,4 +208,6 @@ def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> An
         # Discard serialization errors, because their messages include the input value.
         with suppress(InvalidValueError, pydantic_core.PydanticSerializationError):
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
-    raise InvalidValueError("pydantic cannot serialize the value; define a serializer for its type")
+    raise InvalidValueError(
+        "pydantic cannot serialize the value; define a custom serializer for this type"
+    )

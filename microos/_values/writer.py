@@ -94,7 +94,7 @@ class ValueWriter:
             return self.write(value, shape, is_ambiguous=True)
         if isinstance(value, msgspec.msgpack.Ext) and self._format == "msgpack":
             return value
-        remedy = "is an `await` missing?" if hasattr(value, "cr_frame") else SUPPORTED
+        remedy = "did you forget an `await`?" if hasattr(value, "cr_frame") else SUPPORTED
         raise InvalidValueError(f"{type(value).__name__} objects cannot be encoded; {remedy}")
 
     def _union(self, value: Any, shape: Shape) -> Any:
@@ -172,7 +172,9 @@ class ValueWriter:
             return tag("dict", [list(pair) for pair in zip(keys, items, strict=True)])
         plain = dict(zip(keys, items, strict=True))
         if len(plain) < len(keys):
-            raise InvalidValueError("two dict keys serialize to the same value; remove one")
+            raise InvalidValueError(
+                "duplicate dict key after serialization; keys must serialize to distinct values"
+            )
         return _escape_keys(plain)
 
     def _record(self, value: Any, shape: Shape) -> Any:
@@ -202,7 +204,7 @@ class ValueWriter:
     def _substitute(self, value: Any, fields: Iterable[RecordField]) -> Any:
         """Convert a dict or an ORM object that was passed in place of a record."""
         if not self._allows_substitutes:
-            raise SubstituteError(f"got {type(value).__name__} in place of a record")
+            raise SubstituteError(f"expected a record, got {type(value).__name__}")
         if isinstance(value, Mapping):
             shapes = {name: field.shape for field in fields for name in (field.name, field.key)}
             return _escape_keys(
@@ -247,7 +249,7 @@ class ValueWriter:
         if cls.model_config.get("extra") == "allow":
             extra = value.model_extra or {}
             if any(map(_is_reserved, extra)):
-                raise InvalidValueError(f"the names of extra fields must not start with {PREFIX!r}")
+                raise InvalidValueError(f"extra field names must not start with {PREFIX!r}")
             plain |= {key: write(item, ANY) for key, item in extra.items()}
         were_set = value.__pydantic_fields_set__
         unset = {

@@ -150,7 +150,7 @@ class ClusterDocuments:
         item = versions.get(Version(version))
         if item is None:
             raise RejectedError(
-                f"config document {name!r} has no version {version} in its history; run "
+                f"version {version} not found in the history of config document {name!r}; run "
                 "`microos config history` to list the available versions"
             )
         if not (fields and item.document):
@@ -170,7 +170,7 @@ class ClusterDocuments:
         if contains_mask(data):
             raise RejectedError(
                 f"the new value of config {path!r} contains '(secret)', the placeholder for a "
-                "masked secret; change only the other fields"
+                "masked secret; update the non-secret fields individually"
             )
         name, *fields = path.split(".")
         item = self.machine.get(namespace, name)
@@ -185,16 +185,16 @@ class ClusterDocuments:
             is_secret or preserves_secrets(stored(path), msgspec.msgpack.decode(data))
         ):
             raise RejectedError(
-                f"the new value of config {path!r} would replace a secret, or part of one, with "
-                "plaintext; change only the other fields, set the whole secret with secret=True "
-                "(`--secret`), or delete it first"
+                f"the new value of config {path!r} would overwrite all or part of a secret with "
+                "plaintext; update the non-secret fields individually, replace the entire secret "
+                "using secret=True (`--secret`), or delete the secret first"
             )
 
     def _encrypt(self, path: str, data: bytes) -> bytes:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
-                f"config {path!r} cannot be encrypted, because the cluster has no secret; "
+                f"config {path!r} cannot be encrypted because no cluster secret is configured; "
                 "generate one with `microos keygen` and set it on every node"
             )
         return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12))

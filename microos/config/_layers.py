@@ -145,22 +145,23 @@ def encode_documents(found: Any) -> dict[str, bytes]:
     try:
         plain = msgspec.to_builtins(found, builtin_types=(bytes,), str_keys=True)
         if not isinstance(plain, dict):
-            raise ValueError(f"expected a map of documents, got {type(found).__name__}")
+            raise ValueError(f"expected a mapping of config documents, got {type(found).__name__}")
         for name, value in plain.items():
             if not name or "." in name:
                 raise ValueError(
-                    f"document {name!r}: expected a name without dots; use nested maps"
+                    f"invalid document name {name!r}: dots are not allowed; use nested mappings "
+                    "instead"
                 )
             if not is_plain(value):
                 raise ValueError(f"document {name!r} is nested too deeply")
         documents = {name: encode_in_order(value) for name, value in plain.items()}
     except (TypeError, OverflowError, RecursionError) as error:
-        raise ValueError(f"expected plain data, got {error}") from error
+        raise ValueError(f"unsupported value: {error}") from error
     for name, data in documents.items():
         if len(data) > limits.DOCUMENT_MAX:
             raise ValueError(
                 f"document {name!r} is {len(data)} bytes, which exceeds the limit of "
-                f"{limits.DOCUMENT_MAX}"
+                f"{limits.DOCUMENT_MAX} bytes"
             )
     return documents
 

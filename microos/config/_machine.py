@@ -163,19 +163,20 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         if len(document) > limits.DOCUMENT_MAX:
             raise LimitError(
                 f"config document {key[1]!r} would be {len(document)} bytes, which exceeds the "
-                f"limit of {limits.DOCUMENT_MAX}; split it into smaller documents"
+                f"limit of {limits.DOCUMENT_MAX} bytes; split it into smaller documents"
             )
         if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
-                f"config document {key[1]!r} cannot be created: there are already "
-                f"{limits.DOCUMENTS_MAX} documents; delete some first",
+                f"config document {key[1]!r} cannot be created: the limit of "
+                f"{limits.DOCUMENTS_MAX} documents has been reached; delete unused documents first",
                 reason="count",
             )
         grown = len(document) - (0 if current is None else len(current.document))
         if grown > 0 and self._bytes + grown > limits.DOCUMENTS_BYTES_MAX:
             raise LimitError(
-                f"config document {key[1]!r} cannot grow: all documents are limited to a total of "
-                f"{limits.DOCUMENTS_BYTES_MAX} bytes; delete unused documents first",
+                f"config document {key[1]!r} cannot be written: the total size of all documents "
+                f"would exceed the limit of {limits.DOCUMENTS_BYTES_MAX} bytes; delete unused "
+                "documents first",
                 reason="quota",
             )
 
@@ -258,19 +259,21 @@ def _validate(command: ConfigCommand) -> None:
     """Reject a command that is invalid regardless of the state."""
     path = () if isinstance(command, PutDocument) else command.path
     if not command.name or not all(path) or (isinstance(command, PatchDocument) and not path):
-        raise RejectedError("config: a path must start with a name and have no empty parts")
+        raise RejectedError(
+            "config: path must start with a document name and must not contain empty segments"
+        )
     if sum(len(part) + 1 for part in (command.name, *path)) - 1 > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"config: a path is limited to {limits.CONFIG_PATH_LENGTH} characters; shorten it"
+            f"config: path exceeds the maximum length of {limits.CONFIG_PATH_LENGTH} characters"
         )
     if len(command.namespace) > limits.NAME_LENGTH or len(command.author) > limits.LABEL_LENGTH:
         raise LimitError(
-            f"config: a namespace is limited to {limits.NAME_LENGTH} characters "
-            f"and an author to {limits.LABEL_LENGTH}"
+            f"config: namespace must be at most {limits.NAME_LENGTH} characters long and author "
+            f"at most {limits.LABEL_LENGTH} characters long"
         )
     if len(command.reason) > limits.CONFIG_REASON_LENGTH:
         raise LimitError(
-            f"config: a reason is limited to {limits.CONFIG_REASON_LENGTH} characters; shorten it"
+            f"config: reason exceeds the maximum length of {limits.CONFIG_REASON_LENGTH} characters"
         )
 
 
@@ -283,8 +286,8 @@ def _check_version(
         return
     state = "" if current is not None or not version else " (deleted)"
     raise ConflictError(
-        f"config document {command.name!r} is at version {version}{state}, not {expected}; "
-        "read it again and retry"
+        f"config document {command.name!r} is at version {version}{state}, not {expected}; reload "
+        "the document and retry"
     )
 
 
@@ -334,7 +337,7 @@ def _describe_type(value: object) -> str:
         case bytes():
             return "a byte string"
         case dict():
-            return "a single value"
+            return "a scalar value"
         case _:
             return "a list"
 
@@ -366,8 +369,9 @@ def _decode_plain(data: bytes) -> Any:
         plain = is_plain(value)
     if not plain:
         raise RejectedError(
-            "config: a value may contain only maps with string keys, lists, strings, byte strings, "
-            f"numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} levels deep"
+            "config: values may contain only maps with string keys, lists, strings, byte "
+            f"strings, numbers, booleans and null, nested at most {limits.DOCUMENT_DEPTH_MAX} "
+            "levels deep"
         )
     return value
 

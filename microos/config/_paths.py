@@ -26,7 +26,7 @@ def parse_path(path: str) -> list[str]:
     parts = path.split(".")
     if not all(parts) or len(path) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"a config path must have 1 to {limits.CONFIG_PATH_LENGTH} characters and no empty "
-            f"part, got {path!r}; use dot-separated names, such as orders.limits"
+            f"invalid config path {path!r}: must be 1 to {limits.CONFIG_PATH_LENGTH} characters "
+            "long with no empty segments; use dot-separated names, such as orders.limits"
         )
     return parts

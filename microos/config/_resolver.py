@@ -179,8 +179,8 @@ class ConfigResolver:
         """Override the value at `path` with the encoded value `data`."""
         if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
             raise LimitError(
-                f"config {path!r} cannot be overridden: there are already "
-                f"{limits.CONFIG_OVERRIDES} overrides; clear some first"
+                f"config {path!r} cannot be overridden: the limit of {limits.CONFIG_OVERRIDES} "
+                "overrides has been reached; clear unused overrides first"
             )
         others = {other: old for other, old in self._overrides.items() if other != path}
         self._replace_overrides({**others, path: data})  # The last override wins.

@@ -60,15 +60,16 @@ def secret_reader(secrets: SecretsMode, keyring: Keyring | None, path: str) -> C
             return value
         if keyring is None:
             raise RejectedError(
-                f"config {path!r} contains a secret, but this process has no cluster secret; "
-                "set MICROOS_SECRET"
+                f"config {path!r} cannot be decrypted because no cluster secret is configured; "
+                "set the MICROOS_SECRET environment variable"
             )
         try:
             return msgspec.msgpack.decode(keyring.decrypt_value(value[FIELD]))
         except DecryptionError as error:
             raise RejectedError(
-                f"config {path!r} was encrypted with a cluster secret that this process does not "
-                "have; add the old secret to MICROOS_SECRET, or set the value again"
+                f"config {path!r} was encrypted with a cluster secret that is not configured on "
+                "this node; add the previous secret to the MICROOS_SECRET environment variable "
+                "or set the value again"
             ) from error
 
     return read_secret

@@ -75,7 +75,7 @@ class UrlReader:
                     if len(data) > limits.CONFIG_SOURCE_MAX:
                         break
                     if time.monotonic() > deadline:
-                        raise TimeoutError(f"the response took longer than {TIMEOUT:g} s")
+                        raise TimeoutError(f"the request timed out after {TIMEOUT:g} s")
                 suffix = ".toml" if "toml" in response.headers.get_content_type() else ""
                 self._documents = parse(suffix or Path(self._url).suffix, data)
                 headers = (("If-None-Match", "ETag"), ("If-Modified-Since", "Last-Modified"))
@@ -102,7 +102,7 @@ def parse(suffix: str, data: bytes) -> Documents:
         raise ValueError(f"the source exceeds the limit of {limits.CONFIG_SOURCE_MAX} bytes")
     # An empty file is valid TOML, but usually indicates a full disk or a partial write.
     if not data:
-        raise ValueError("it is empty; if this is intentional, add a comment to the file")
+        raise ValueError("the source is empty; if this is intentional, add a comment to the file")
     try:
         return encode_documents(_decode(suffix, data))
     except RecursionError as error:

@@ -262,14 +262,14 @@ class ConfigValue(Handle, Generic[T]):
         except InvalidValueError as error:
             if plain is not None:
                 raise RejectedError(
-                    f"config {self._path!r} is not a valid {type_name(self._of)}: {error}; "
-                    "set a value of this type"
+                    f"config {self._path!r} is not a valid {type_name(self._of)}: {error}; update "
+                    "the value to match the declared type"
                 ) from error
             with suppress(InvalidValueError):
                 return convert_to_declared(self._path, {}, self._codec)
             raise RejectedError(
-                f"config {self._path!r} is not set, and {type_name(self._of)} has no defaults; "
-                "set a value, or use a type whose fields have defaults"
+                f"config {self._path!r} is not set, and {type_name(self._of)} cannot be "
+                "constructed from defaults; set a value or define a default for every field"
             ) from error
 
     def _validation_error(self, plain: Any) -> ConfigErrorDetail | None:

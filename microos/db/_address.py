@@ -44,8 +44,8 @@ def parse_address(url: str, port: int, encrypted: str) -> ServerAddress:
     is_known = parts.scheme in (encrypted, plain) and not parts.query and not parts.fragment
     if not is_known or not all(host for host, _ in servers):
         raise ValueError(
-            f"expected {plain}://USER:PASSWORD@HOST:PORT,HOST:PORT/NAME, or {encrypted}://… for "
-            "TLS; percent-encode any special characters in the password"
+            f"invalid database URL: expected {plain}://USER:PASSWORD@HOST:PORT,HOST:PORT/NAME, or "
+            f"{encrypted}://… for TLS; percent-encode any special characters in the password"
         )
     credentials = (unquote(name), unquote(password)) if at else None
     path = unquote(parts.path.strip("/"))

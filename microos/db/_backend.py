@@ -318,8 +318,8 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
             # Omit the URL from the error message, because it may contain a password.
             known = ", ".join(sorted({*BUILTIN_BACKENDS, *found}))
             raise ValueError(
-                "a database URL must start with a supported scheme, as in sqlite:///shop.db; got "
-                f"{name or 'none'!r}, and the supported schemes are {known}"
+                f"unsupported database URL scheme {name or 'none'!r} (supported schemes: "
+                f"{known}); expected a URL such as sqlite:///shop.db"
             )
         make = found[name].load()
     backend: DatabaseBackend = make(url, threads)

@@ -108,7 +108,9 @@ class CassandraBackend:
         self._address = parse_address(url, 9042, "cassandra+tls")
         self._keyspace = self._address.name
         if not self._keyspace:
-            raise ValueError("a Cassandra URL must end with the keyspace: /NAME")
+            raise ValueError(
+                "invalid Cassandra URL: the path must specify the keyspace, as in /NAME"
+            )
         self._client: _CassandraSession | None = None
         self._connecting = threading.Lock()
         # Serialize writes per row, because contending lightweight transactions can time out.
@@ -300,9 +302,9 @@ class CassandraBackend:
             for number, (_, *found) in enumerate(merged):
                 if number == SCAN_ROWS_MAX:
                     raise RejectedError(
-                        f"table {table!r}: Cassandra has no index for this search, and more than "
-                        f"{SCAN_ROWS_MAX} records would be scanned; add an equality condition, "
-                        "or omit `order_by`"
+                        f"table {table!r}: no Cassandra index supports this search, so it would "
+                        f"scan more than {SCAN_ROWS_MAX} records; add an equality condition or "
+                        "omit `order_by`"
                     )
                 row, compared = found[: len(COLUMNS)], found[len(COLUMNS) :]
                 if all(map(_satisfies, others, compared)):

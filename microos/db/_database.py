@@ -78,8 +78,8 @@ class Database:
         table = self._table(schema)
         if not 0 < search.limit <= limits.DB_PAGE_MAX:
             raise LimitError(
-                f"search in table {schema.name!r}: limit must be 1 to {limits.DB_PAGE_MAX}, got "
-                f"{search.limit}; fetch more pages with `after`"
+                f"table {schema.name!r}: search limit must be between 1 and {limits.DB_PAGE_MAX}, "
+                f"got {search.limit}; use `after` to paginate"
             )
         order = search.order_by
         if order:
@@ -141,8 +141,9 @@ class Database:
             self._table(outbox.SCHEMA)
             if not self.backend.has_transactions:
                 raise RejectedError(
-                    f"database {self.name!r} does not support transactions, so it cannot store "
-                    "events together with a record; write the record, and then publish the events"
+                    f"database {self.name!r} does not support transactions, which are required to "
+                    "publish events atomically with a write; write the record first and publish "
+                    "the events separately"
                 )
         # In `create` mode the record is unlikely to exist, so skip the initial read.
         found = None if mode == "create" else self.backend.read(schema.name, id)
@@ -212,7 +213,7 @@ class Database:
         where = f"table {schema.name!r}, record {id!r}"
         if current is None:
             if mode == "update" or version:
-                raise ConflictError(f"{where}: there is no such record", reason="absent")
+                raise ConflictError(f"{where}: record not found", reason="absent")
         elif mode == "create":
             raise ConflictError(
                 f"{where}: the record already exists; use `put` to replace it",
@@ -221,16 +222,16 @@ class Database:
             )
         elif version not in (None, current.version):
             raise ConflictError(
-                f"{where}: the record has changed: expected version {version}, got "
-                f"{current.version}; read it again",
+                f"{where}: the record has changed (expected version {version}, got "
+                f"{current.version}); reload the record and retry",
                 reason="version",
                 version=current.version,
             )
 
     def _overloaded(self, schema: TableDefinition, id: str) -> OverloadedError:
         return OverloadedError(
-            f"table {schema.name!r}, record {id!r}: nothing was written, because concurrent "
-            "writes kept conflicting; update the record less often"
+            f"table {schema.name!r}, record {id!r}: the write was aborted after repeated "
+            "conflicts with concurrent writes; reduce contention on this record"
         )
 
     def now(self) -> int:
@@ -258,7 +259,8 @@ class Database:
             if found is None:
                 names = ", ".join(tables) or "none"
                 raise RejectedError(
-                    f"database {self.name!r} has no table {schema.name!r}; its tables are: {names}"
+                    f"table {schema.name!r} does not exist in database {self.name!r} (available "
+                    f"tables: {names})"
                 )
             return IndexedFields(schema.name, found)
         known = found or {}
@@ -288,7 +290,9 @@ def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:
     for name in new:
         other = names.setdefault(name.lower(), name)
         if other != name:
-            raise RejectedError(f"{what} {name!r} differs from {other!r} only in case; rename it")
+            raise RejectedError(
+                f"{what} {name!r} conflicts with {other!r}: names must differ by more than case"
+            )
 
 
 _cursor_decoder: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
@@ -304,11 +308,11 @@ def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
         found, value, id = _cursor_decoder(urlsafe_b64decode(cursor))
     except (ValueError, RemoteProtocolError) as error:
         raise RejectedError(
-            f"`after` must be the `next` cursor of an earlier page, got {cursor!r}"
+            f"`after` must be the `next` cursor from a previous page, got {cursor!r}"
         ) from error
     if found != order:
         raise RejectedError(
-            f"`after` belongs to a search with order_by={found!r}, but this one has {order!r}; "
-            "use the same order for all pages"
+            f"the `after` cursor was created with order_by={found!r}, but this search uses "
+            f"order_by={order!r}; use the same sort order for all pages"
         )
     return value, id

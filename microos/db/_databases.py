@@ -202,11 +202,13 @@ class Databases(Handle):
             raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
             raise ValueError(
-                "a database name must consist of 1 to 60 letters, digits, hyphens and "
-                f"underscores, got {name!r}"
+                f"invalid database name {name!r}: must be 1 to 60 characters long and contain "
+                "only letters, digits, hyphens and underscores"
             )
         if name in self._served:
-            raise ValueError(f"this node already serves the database {name!r}; use another name")
+            raise ValueError(
+                f"this node already serves the database {name!r}; use a different name"
+            )
         self._served[name] = None
         served = ServedDatabase(
             self._kernel,
@@ -293,7 +295,7 @@ class Databases(Handle):
             if name not in known:
                 names = ", ".join(known) or "none"
                 raise RejectedError(
-                    f"no node has ever served the database {name!r} (known databases: {names})"
+                    f"database {name!r} is not registered (known databases: {names})"
                 )
             return {other: found for other, found in known.items() if other != name}
 

@@ -58,7 +58,8 @@ class IndexedFields:
         if kind is None:
             names = ", ".join(self.kinds) or "none"
             raise RejectedError(
-                f"{self._where} cannot be searched by {field!r}; its indexed fields are: {names}"
+                f"{self._where} cannot be searched by {field!r} because the field is not indexed "
+                f"(indexed fields: {names})"
             )
         return kind
 
@@ -117,8 +118,8 @@ class IndexedFields:
             elif operator == "in" and isinstance(value, list):
                 if len(value) > limits.DB_PAGE_MAX:
                     raise LimitError(
-                        f"{self._where}: {name} has {len(value)} values, but the limit is "
-                        f"{limits.DB_PAGE_MAX}; split the search"
+                        f"{self._where}: too many values for {name} ({len(value)}, maximum "
+                        f"{limits.DB_PAGE_MAX}); split the search into smaller batches"
                     )
                 if not value:
                     return None
@@ -133,8 +134,9 @@ class IndexedFields:
                     found.append(FieldCondition(field, "lt", end))
             else:
                 raise RejectedError(
-                    f"{self._where}: {name} is not a valid condition; use {field}, or {field}__ "
-                    f"with {', '.join(COMPARISONS)}, in with a list, or prefix for strings"
+                    f"{self._where}: {name} is not a valid condition; use {field} or "
+                    f"{field}__OPERATOR, where OPERATOR is one of {', '.join(COMPARISONS)}, in "
+                    "(requires a list) or prefix (string fields only)"
                 )
         return tuple(found)
 
@@ -145,13 +147,13 @@ class IndexedFields:
             found = self._normalize(field, msgspec.convert(value, TYPES[kind]))
         except msgspec.ValidationError:
             raise RejectedError(
-                f"{self._where}: the field {field!r} has values of kind {kind}, but the search "
-                f"passed {type(value).__name__}"
+                f"{self._where}: cannot compare {kind} field {field!r} with a value of type "
+                f"{type(value).__name__}"
             ) from None
         if isinstance(found, str) and len(found) >= limits.DB_STRING_LENGTH:
             raise LimitError(
                 f"{self._where}: only the first {limits.DB_STRING_LENGTH} characters of {field!r} "
-                f"are indexed; search for a shorter string with {field}__prefix"
+                f"are indexed; use {field}__prefix with a shorter string"
             )
         return found
 
@@ -164,15 +166,14 @@ class IndexedFields:
                 return value.astimezone(UTC)
             except OverflowError as error:
                 raise RejectedError(
-                    f"{self._where}: the field {field!r} contains a time outside "
-                    "the years 1 to 9999 in UTC; use None for unknown times"
+                    f"{self._where}: the datetime in field {field!r} is out of range (years 1 to "
+                    "9999 in UTC); use None to represent an unknown time"
                 ) from error
         if isinstance(value, float) and isinf(value):  # MySQL and OpenSearch can't store infinity.
             return copysign(sys.float_info.max, value)
         if isinstance(value, str) and "\0" in value:
             raise RejectedError(
-                f"{self._where}: the field {field!r} contains a NUL character, which "
-                "databases cannot index; remove it"
+                f"{self._where}: indexed field {field!r} must not contain NUL characters"
             )
         return value
 

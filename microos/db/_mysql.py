@@ -88,7 +88,7 @@ class MySQLBackend(SQLBackend):
             signature(pymysql.Connection).bind(**self._options)
         except TypeError as error:
             raise ValueError(
-                f"the URL contains an option that PyMySQL doesn't support: {error}"
+                f"the database URL contains an option that PyMySQL does not support: {error}"
             ) from None
 
     def _connect(self) -> Any:

@@ -71,8 +71,8 @@ class OpenSearchBackend:
         name = address.name or "microos"
         if not re.fullmatch("[a-z][a-z0-9_]*", name):
             raise ValueError(
-                "the name in an OpenSearch URL must consist of lowercase letters, digits and "
-                f"underscores, got {name!r}"
+                "the database name in an OpenSearch URL must contain only lowercase letters, "
+                f"digits and underscores, got {name!r}"
             )
         self._prefix = f"{name}-"
         self._options: dict[str, Any] = {

@@ -125,7 +125,7 @@ class ServedDatabase:
         """
         self._id = ""
         """The ID of the database, or an empty string until it has responded."""
-        self._unusable: MicroosError | None = UnavailableError("it has not responded yet")
+        self._unusable: MicroosError | None = UnavailableError("the database has not responded yet")
         """The error that blocks access, if the database is unverified or has the wrong ID.
 
         An outage that occurs after the database has been verified doesn't set this.
@@ -170,7 +170,7 @@ class ServedDatabase:
                 kind = UnavailableError
             text = f"database {self.name!r}: {self._redact(safe_str(error))}"
             if issubclass(kind, UnavailableError | UncertainError):
-                text = f"{text}; check the database and its URL"
+                text = f"{text}; check that the database is running and that the URL is correct"
                 raise kind(text, reason="connection_lost") from error
             raise kind(text) from error
 
@@ -271,7 +271,7 @@ class ServedDatabase:
         if None in values:
             path = paths[values.index(None)]
             raise UnavailableError(
-                f"database {self.name!r}: its URL refers to the config value {path!r}, which is "
+                f"database {self.name!r}: the URL references the config value {path!r}, which is "
                 f"not set; run `microos config set {path} VALUE --text --secret`",
                 reason="storage",
             )
@@ -312,12 +312,12 @@ class ServedDatabase:
                 ]
                 node = (others or [found.node])[0]
                 if is_persistent or node != self._node:
-                    than = "before" if node == self._node else f"on node {node!r}"
+                    than = "before" if node == self._node else f"the one on node {node!r}"
                     raise ConflictError(
-                        f"node {self._node!r} cannot serve the database {self.name!r}: its URL "
-                        f"points to a different database than {than}; use the same URL or another "
-                        "name. If the other database is permanently lost, run `microos db "
-                        f"deregister {self.name}`",
+                        f"node {self._node!r} cannot serve the database {self.name!r}: the URL "
+                        f"points to a different database than {than}; use the same URL or a "
+                        "different name. If the other database is permanently lost, run `microos "
+                        f"db deregister {self.name}`",
                         reason="version" if node == self._node else "exists",
                     )
             return {**known, self.name: DatabaseAssignment(id, self._node)}
@@ -374,8 +374,8 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         require(f"db.write/{served.name}.{schema.name}")
         if schema.name == OUTBOX.name:
             raise RejectedError(
-                f"table {schema.name!r} is the event outbox and can't be written directly; pass "
-                "`publish` when you write a record"
+                f"table {schema.name!r} is the event outbox and cannot be written to directly; "
+                "use the `publish` argument when writing a record"
             )
 
     @service.rpc(idempotent=True, internal=True, public=True)

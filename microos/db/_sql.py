@@ -375,8 +375,9 @@ def check_url(kind: str, name: str | None) -> None:
     # An unescaped slash in the password terminates the URL's authority component early, leaving "@"
     # in the database name.
     if not name or "@" in name:
-        problem = "no database" if name == "" else "an invalid format or an unknown option"
+        problem = "missing database name" if name == "" else "bad format or unknown option"
         raise ValueError(
-            f"expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE, but the URL has {problem}; "
-            "percent-encode any special characters in the password"
+            f"invalid database URL ({problem}): expected "
+            f"{kind}://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode any special characters in "
+            "the password"
         )

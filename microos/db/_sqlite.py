@@ -51,8 +51,8 @@ class SQLiteBackend(SQLBackend):
         path = url.removeprefix("sqlite://")
         if path and (not path.startswith("/") or path == "/"):
             raise ValueError(
-                "expected sqlite:///FILE with three slashes, or sqlite:// for an in-memory "
-                f"database, got {url!r}"
+                f"invalid SQLite URL {url!r}: expected sqlite:///FILE (three slashes), or "
+                "sqlite:// for an in-memory database"
             )
         self._path = path.removeprefix("/") or ":memory:"
         self.blocks = self._path != ":memory:"

@@ -114,11 +114,11 @@ class Table(Handle, Generic[T]):
     """
 
     def __init__(self, name: str, type: Any, call: Call, events: Events) -> None:
-        require_str("a table name", name)
+        require_str("table name", name)
         if not _is_name(name):
             raise ValueError(
-                f"a table name must consist of 1 to {limits.DB_NAME_LENGTH} letters, digits and "
-                f"underscores, and start with a letter, got {name!r}"
+                f"invalid table name {name!r}: must start with a letter, contain only letters, "
+                f"digits and underscores, and be at most {limits.DB_NAME_LENGTH} characters long"
             )
         self.name = name
         """The name of the table."""
@@ -415,8 +415,8 @@ class Table(Handle, Generic[T]):
         data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
         if len(data) > limits.DB_DATA_MAX:
             raise LimitError(
-                f"table {self.name!r}, record {id!r}: the value is {len(data)} bytes as JSON, but "
-                f"the limit is {limits.DB_DATA_MAX}; split it over several records"
+                f"table {self.name!r}, record {id!r}: the JSON-encoded value ({len(data)} bytes) "
+                f"exceeds the limit of {limits.DB_DATA_MAX} bytes; split it across several records"
             )
         return data.decode()
 
@@ -426,19 +426,19 @@ class Table(Handle, Generic[T]):
         except InvalidValueError as error:
             raise RejectedError(
                 f"table {self.name!r}, record {row.id!r}: the stored value is not a valid "
-                f"{type_name(self._codec.hint)}: {error}; use the type it was written with, and "
-                "give new fields a default"
+                f"{type_name(self._codec.hint)}: {error}; use a compatible record type and define "
+                "defaults for new fields"
             ) from error
         expires = None if row.expires == NEVER else row.expires / 1e6
         return Record(row.id, value, row.version, row.created / 1e6, row.version / 1e6, expires)
 
 
 def _check_id(id: str) -> str:
-    require_str("a record id", id)
+    require_str("record ID", id)
     if not 0 < len(id) <= limits.DB_STRING_LENGTH or "\0" in id:
         raise ValueError(
-            f"a record ID must have 1 to {limits.DB_STRING_LENGTH} characters and no NUL "
-            f"character, got {id!r}"
+            f"invalid record ID {id!r}: must be 1 to {limits.DB_STRING_LENGTH} characters long "
+            "and must not contain NUL characters"
         )
     return id
 

@@ -115,8 +115,8 @@ class DatabaseThreadPool:
             with self._lock:
                 self._running -= 1
             raise OverloadedError(
-                "cannot start another database thread; raise the process's thread limit, or try "
-                "again later"
+                "cannot start another database thread; increase the process's thread limit or "
+                "try again later"
             ) from error
 
     def _run_waiting(self, token: trio.lowlevel.TrioToken) -> None:

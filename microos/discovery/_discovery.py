@@ -281,34 +281,36 @@ class Discovery(Handle):
         """
         if not 0 < len(service) <= limits.SERVICE_NAME_LENGTH:
             raise LimitError(
-                f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
+                f"service name must be 1 to {limits.SERVICE_NAME_LENGTH} characters long, got "
                 f"{len(service)}"
             )
         if not (
             is_internal(service) or self._kernel.members.may_announce(self._kernel.node_id, service)
         ):
             raise UnauthorizedError(
-                f"this node may not announce {service!r}; create a join token with "
-                f"--service {service}, and start with it and an empty data directory"
+                f"this node is not authorized to announce {service!r}; create a join token with "
+                f"--service {service}, then restart the node with the new token and an empty data "
+                "directory"
             )
         if max(len(endpoints), len(schemas or ())) > limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
-                f"expected at most {limits.ENDPOINTS_PER_SERVICE} endpoints in {service!r}, got "
-                f"{max(len(endpoints), len(schemas or ()))}; split the service",
+                f"service {service!r} defines too many endpoints "
+                f"({max(len(endpoints), len(schemas or ()))}, maximum "
+                f"{limits.ENDPOINTS_PER_SERVICE}); split it into smaller services",
                 reason="count",
             )
         for name, schema in (schemas or {}).items():
             if len(schema) > limits.SCHEMA_MAX:
                 raise LimitError(
-                    f"expected at most {limits.SCHEMA_MAX} bytes in the schema of "
-                    f"{service}.{name}, got {len(schema)}; use smaller types"
+                    f"the schema for {service}.{name} ({len(schema)} bytes) exceeds the limit of "
+                    f"{limits.SCHEMA_MAX} bytes; simplify the endpoint's types"
                 )
         if isinstance(port, int) and not 0 <= port <= 65_535:
             raise ValueError(f"service {service!r}: port must be between 0 and 65535, got {port}")
         if not endpoints and service in self._own and self._own[service].endpoints:
             raise ValueError(
-                f"this node already serves {service!r}, and another announcement would hide its "
-                "endpoints; announce the port under another name, such as "
+                f"this node already serves {service!r}, and a second announcement would shadow "
+                "the existing endpoints; announce the port under a different name, such as "
                 f"{service + '-http'!r}"
             )
         record = ServiceRecord(
@@ -320,14 +322,14 @@ class Discovery(Handle):
             decode_record(encode((record,)))
         except (*ENCODE_ERRORS, RemoteProtocolError) as error:
             raise TypeError(
-                f"service {service!r}: expected a string version, an integer port and string "
-                f"labels; {error.__cause__ or error}"
+                f"service {service!r}: version must be a string, port an integer and labels a "
+                f"mapping of strings: {error.__cause__ or error}"
             ) from error
         own = {**self._own, service: record}
         if len(own) > limits.SERVICES_PER_NODE:
             raise LimitError(
-                f"cannot announce {service!r}: this node already has {limits.SERVICES_PER_NODE} "
-                "services; withdraw one first",
+                f"cannot announce {service!r}: this node has reached the limit of "
+                f"{limits.SERVICES_PER_NODE} services; withdraw an unused service first",
                 reason="count",
             )
         self._publish(own)
@@ -345,8 +347,8 @@ class Discovery(Handle):
         data = encode(tuple(own[name] for name in sorted(own)))
         if len(data) > limits.RECORD_MAX:
             raise LimitError(
-                f"expected at most {limits.RECORD_MAX} bytes of services on a node, got "
-                f"{len(data)}; announce fewer services or smaller schemas"
+                f"this node's service announcements ({len(data)} bytes) exceed the limit of "
+                f"{limits.RECORD_MAX} bytes; announce fewer services or simplify their schemas"
             )
         self._own = own
         self._kernel.members.announce(data)
@@ -576,7 +578,7 @@ class Discovery(Handle):
         self._kernel.runtime.counters["admission.service"] += 1
         resource, reason = (
             f"cluster.announce/{service}",
-            "the join token does not allow the service",
+            "the join token does not authorize this service",
         )
         self._kernel.access_control.report_denial(
             AccessDenied(resource, "", member.name, reason, True)
@@ -634,5 +636,8 @@ def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
         return None
     nodes = {instance.node for instance in discovery.instances(service)}
     if not nodes:
-        raise ValueError(f"no node runs the service {service!r}; see `microos services`")
+        raise ValueError(
+            f"no instances of service {service!r} are running; run `microos services` to list the "
+            "available services"
+        )
     return nodes

@@ -157,13 +157,11 @@ def decode_chunk(data: bytes) -> EventChunk:
         chunk._numbers = array("H", file.numbers)
         chunk._keys = array("I", file.keys)
     except (OverflowError, TypeError) as error:
-        raise RemoteProtocolError(
-            f"expected an event chunk, got malformed data: {error}"
-        ) from error
+        raise RemoteProtocolError(f"malformed event chunk: {error}") from error
     chunk._records = file.records
     chunk.topics = {topic: number for number, topic in enumerate(file.topics)}
     chunk.size = sum(map(len, file.records))
     counts = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
     if len(counts) > 1 or max(file.numbers, default=-1) >= len(file.topics):
-        raise RemoteProtocolError("malformed event chunk: its index is incomplete")
+        raise RemoteProtocolError("malformed event chunk: incomplete index")
     return chunk

@@ -362,9 +362,9 @@ class ConsumerCore:
                 # crashes as attempts too.
                 event.attempts = max(event.attempts, event.crashes)
             event.reason = (
-                "the process crashed each time its handler ran"
+                "the process crashed on every attempt to handle the event"
                 if event.crashes
-                else "the consumer that failed to handle it has left the group"
+                else "the consumer left the group after failing to handle the event"
             )
         return event
 

@@ -182,8 +182,8 @@ class Events(Handle):
                     if not ids:
                         raise
                     raise UncertainError(
-                        f"only the first {len(ids)} of {len(records)} events of {topic!r} were "
-                        f"definitely stored: {error}; republish the rest",
+                        f"only the first {len(ids)} of {len(records)} events published to "
+                        f"{topic!r} were acknowledged: {error}; republish the remaining events",
                         stored=len(ids),
                     ) from error
                 repeated = frozenset(published.repeated)
@@ -220,37 +220,38 @@ class Events(Handle):
             require_str(name, text)
             if len(text) > limits.EVENT_STRING_LENGTH // 2:
                 raise LimitError(
-                    f"cannot publish to {topic!r}: its {name} has {len(text)} characters, but the "
-                    f"limit is {limits.EVENT_STRING_LENGTH // 2}"
+                    f"cannot publish to {topic!r}: {name} is too long ({len(text)} characters, "
+                    f"maximum {limits.EVENT_STRING_LENGTH // 2})"
                 )
         if not isinstance(metadata, Mapping):
             raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
         if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
             raise LimitError(
-                f"cannot publish to {topic!r}: it has {len(metadata)} metadata entries, but the "
-                f"limit is {limits.EVENT_METADATA_PAIRS - 4}"
+                f"cannot publish to {topic!r}: too many metadata entries ({len(metadata)}, "
+                f"maximum {limits.EVENT_METADATA_PAIRS - 4})"
             )
         for name, text in metadata.items():
-            require_str("a metadata key", name)
+            require_str("metadata key", name)
             require_str(f"metadata {name!r}", text)
             if max(len(name), len(text)) > limits.EVENT_STRING_LENGTH:
                 raise LimitError(
-                    f"cannot publish to {topic!r}: metadata entry {name[:40]!r} is longer than "
-                    f"{limits.EVENT_STRING_LENGTH} characters"
+                    f"cannot publish to {topic!r}: metadata entry {name[:40]!r} exceeds the "
+                    f"maximum length of {limits.EVENT_STRING_LENGTH} characters"
                 )
         if content_type:
             data = value.encode() if isinstance(value, str) else value
             if not isinstance(data, bytes):
                 raise TypeError(
-                    f"cannot publish to {topic!r}: with a content type, the value must be bytes "
-                    f"or str, got {type(value).__name__}"
+                    f"cannot publish to {topic!r}: the value must be bytes or str when "
+                    f"content_type is specified, got {type(value).__name__}"
                 )
         else:
             data = codec.encode(value, f"topic {topic!r}")
         if len(data) > limits.EVENT_MAX:
             raise LimitError(
-                f"an event of {topic!r} is {len(data)} bytes, but the limit is "
-                f"{limits.EVENT_MAX}; put the data in the KV store and publish its key instead"
+                f"cannot publish to {topic!r}: event size ({len(data)} bytes) exceeds the limit "
+                f"of {limits.EVENT_MAX} bytes; store the payload in the KV store and publish its "
+                "key instead"
             )
         origin = origin or self._origin
         return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
@@ -383,7 +384,7 @@ class Events(Handle):
                 )
                 self._report_missing(page, event_filter)
             elif offset or reverse:
-                raise ValueError("search: `after` can't be combined with `offset` or `reverse`")
+                raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
             else:
                 page = await self._read(after, event_filter)
         return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
@@ -404,7 +405,9 @@ class Events(Handle):
         """
         require_str("key", key)
         if not key:
-            raise ValueError("chain: the key is empty; pass the key that the events were given")
+            raise ValueError(
+                "chain: key must not be empty; specify the key used to publish the events"
+            )
         pages = _PageIterator(self, EventFilter(key=key))
         with self._read_timeout("chain", timeout):
             return [
@@ -421,8 +424,7 @@ class Events(Handle):
             yield
             return
         raise UnavailableError(
-            f"event.{operation} did not finish within {timeout:g} s; retry, or pass a longer "
-            "timeout",
+            f"event.{operation} timed out after {timeout:g} s; retry or increase the timeout",
             reason="deadline",
         )
 
@@ -453,7 +455,9 @@ class Events(Handle):
 
     def _report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.missing:
-            reason = "some older events were skipped, because no node can supply them right now"
+            reason = (
+                "some older events were skipped because they are currently unavailable on all nodes"
+            )
             self._report_failure(event_filter.patterns[0], reason)
 
     def _report_failure(self, topic: str, reason: str) -> None:
@@ -510,7 +514,10 @@ class Events(Handle):
             UncertainError: If the group may or may not have been deleted.
         """
         if all(each.name != group for each in await self.groups()):
-            raise RejectedError(f"there is no group {group!r}; `microos event groups` lists them")
+            raise RejectedError(
+                f"consumer group {group!r} does not exist; run `microos event groups` to list the "
+                "existing groups"
+            )
         await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
     async def retention(
@@ -553,9 +560,9 @@ class Events(Handle):
                 raise ValueError(f"retention: `seconds` and `size` must be at least 1, got {value}")
         for topic, quota in (quotas or {}).items():
             check_topic(topic)
-            require_count(f"the quota of {topic!r}", quota)
+            require_count(f"the quota for {topic!r}", quota)
             if quota >= 1 << 62:
-                raise ValueError(f"retention: the quota of {topic!r} is too large: {quota}")
+                raise ValueError(f"retention: the quota for {topic!r} is too large: {quota}")
         command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
         return await self._store.set_retention(command, timeout=timeout)
 
@@ -676,8 +683,8 @@ class Topic(Handle, Generic[T]):
         for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
             if given and len(given) != len(values):
                 raise ValueError(
-                    f"cannot publish to {self.name!r}: got {len(values)} values but {len(given)} "
-                    f"{name}"
+                    f"cannot publish to {self.name!r}: `{name}` must have the same length as "
+                    f"`values` (expected {len(values)}, got {len(given)})"
                 )
         records = [
             self._events._record(

@@ -234,9 +234,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if group is None:
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
                 raise LimitError(
-                    f"cannot create consumer group {body.group!r}: the limit is "
-                    f"{limits.EVENT_GROUPS_MAX} groups; delete unused ones with `microos event "
-                    "delete-group`",
+                    f"cannot create consumer group {body.group!r}: the limit of "
+                    f"{limits.EVENT_GROUPS_MAX} groups has been reached; delete unused groups "
+                    "with `microos event delete-group`",
                     reason="count",
                 )
             partitions = [
@@ -248,15 +248,15 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
             # consumer weren't subscribed to the event's topic.
             raise ConflictError(
-                f"group {body.group!r} has consumers with different topics: "
-                f"{', '.join(group.patterns)}; "
-                "use another group, or stop those consumers",
+                f"consumer group {body.group!r} is already subscribed to different topics: "
+                f"{', '.join(group.patterns)}; use a different group name or stop the existing "
+                "consumers",
                 reason="exists",
             )
         if len(group.consumers) >= limits.EVENT_CONSUMERS_MAX:
             raise LimitError(
-                f"group {body.group!r} already has the maximum of {limits.EVENT_CONSUMERS_MAX} "
-                "consumers",
+                f"consumer group {body.group!r} has reached the limit of "
+                f"{limits.EVENT_CONSUMERS_MAX} consumers",
                 reason="count",
             )
         if group.consumer(consumer) is None:
@@ -293,7 +293,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         group = self.groups.get(name)
         if group is not None and group.consumers:
             raise ConflictError(
-                f"group {name!r} still has consumers; stop them before deleting it",
+                f"consumer group {name!r} still has consumers; stop them before deleting the group",
                 reason="exists",
             )
         self.groups.pop(name, None)

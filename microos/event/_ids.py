@@ -63,7 +63,7 @@ class IdWindow:
         self._buckets = dict(ids.buckets)
         self._count = sum(block.count for block in ids.blocks)
         if any(len(bucket) % _entry.size for bucket in self._buckets.values()):
-            raise RemoteProtocolError("expected a table of event IDs, got a truncated entry")
+            raise RemoteProtocolError("malformed event ID table: truncated entry")
 
     def __len__(self) -> int:
         return self._count

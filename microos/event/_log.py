@@ -237,7 +237,9 @@ class EventLog:
     async def _serve_read(self, call: IncomingCall) -> bytes:
         """Serve a read or search request from a node that has no local event log."""
         if not self._kernel.log.is_local:
-            raise UnavailableError("this node has no event log; try another member")
+            raise UnavailableError(
+                "the event log is not available on this node; try another member"
+            )
         request = _decode_request(call.body)
         if request.after is not None:
             until = self._clock.now() + request.wait

@@ -253,15 +253,15 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         ]
         if new and self.is_paused:
             raise LimitError(
-                "new events are rejected because the leader's disk is nearly full, and the "
-                "remaining space is reserved for config and locks; free up disk space, or retain "
-                "fewer events with `microos event retention --size`",
+                "cannot store new events: the leader's disk is nearly full and the remaining "
+                "space is reserved for configuration and locks; free up disk space or reduce "
+                "retention with `microos event retention --size`",
                 reason="quota",
             )
         if len(self._ids) + sum(bool(event.id) for event, _ in new) > limits.EVENT_IDS_MAX:
             raise OverloadedError(
                 f"more than {limits.EVENT_IDS_MAX} events with explicit IDs were published within "
-                "ten minutes; publish more slowly, or omit `id=`"
+                "ten minutes; reduce the publish rate or omit `id=`"
             )
         added: dict[str, int] = {}
         for event, size in new:
@@ -273,7 +273,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             if used + size > quota:
                 raise LimitError(
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
-                    "raise the quota with `microos event retention`, or wait for old events to "
+                    "increase the quota with `microos event retention` or wait for old events to "
                     "expire",
                     reason="quota",
                 )

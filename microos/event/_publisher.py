@@ -80,7 +80,7 @@ class EventPublisher:
         except UncertainError as error:
             raise UncertainError(
                 f"the event was sent but not acknowledged within {timeout:g} s, so it may or may "
-                "not have been stored; if it has an `id`, it is safe to publish it again"
+                "not have been stored; retrying is safe if the event was published with an `id`"
             ) from error
         finally:
             self._callers -= 1

@@ -174,8 +174,9 @@ def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
         if codec.hint is Any:
             return build_event(record, stored.position, record.data)
         raise RejectedError(
-            f"event {effective_id(record, stored.position)} of {record.topic!r} is not of type "
-            f"{type_name(codec.hint)}: {error}; use the same type as the publisher"
+            f"event {effective_id(record, stored.position)} in topic {record.topic!r} is not of "
+            f"type {type_name(codec.hint)}: {error}; make sure that the consumer and publisher "
+            "use compatible types"
         ) from error
     return build_event(record, stored.position, value)
 

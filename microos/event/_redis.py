@@ -169,8 +169,8 @@ class RedisLog:
                 self._requests.remove(request)
         if not request.is_sent:
             raise UnavailableError(
-                f"event.backend: nothing was sent within {timeout:g} s, because Redis has not "
-                "responded to earlier requests; check the server"
+                f"event.backend: the request timed out after {timeout:g} s and was not sent "
+                "because earlier Redis requests are still pending; check the Redis server"
             )
         if request.result is None:
             raise _uncertain(f"no response within {timeout:g} s", "deadline")
@@ -236,8 +236,8 @@ class RedisLog:
         """
         if command.quotas:
             raise RejectedError(
-                "event.backend: topic quotas aren't supported with Redis; limit the total size "
-                "of the log instead"
+                "event.backend: topic quotas are not supported by the Redis backend; limit the "
+                "total size of the event log instead"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             return await self._run(partial(self._set_retention, command))
@@ -367,7 +367,8 @@ class RedisLog:
         except (self._redis.RedisError, OSError) as error:
             reason = str(error).rstrip(".") or type(error).__name__
             lost = UnavailableError(
-                f"event.backend: {reason}; check the server and its address",
+                f"event.backend: {reason}; check that Redis is running and that the address is "
+                "correct",
                 reason="connection_lost",
             )
             if not self._is_lost:
@@ -387,8 +388,8 @@ def _rejected(error: Exception) -> RejectedError:
 
 def _uncertain(detail: str, reason: str) -> UncertainError:
     return UncertainError(
-        f"event.backend: {detail}; the events may have been stored; it is safe to republish those "
-        "that have an `id`",
+        f"event.backend: {detail}; the events may have been stored, so retrying is only safe for "
+        "events published with an `id`",
         reason=reason,
     )
 

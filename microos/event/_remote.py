@@ -93,5 +93,5 @@ class RemoteLog:
     def _choose(self) -> NodeId:
         members = self._kernel.members.with_log()
         if not members:
-            raise NoMemberError("cannot read events: no member of the cluster is reachable")
+            raise NoMemberError("cannot read events: no cluster member is reachable")
         return self._random.choice(members)

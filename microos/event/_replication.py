@@ -98,8 +98,8 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
     size: int
     """The total size of the chunks in bytes."""
     advice: str = (
-        "no reachable node holds these retained events; restart the nodes that stored them with "
-        "their data directories, or restore a backup"
+        "no reachable node holds a replica of these events; restart the nodes that stored them "
+        "using the original data directories, or restore from a backup"
     )
 
 
@@ -166,7 +166,7 @@ class ChunkReplication:
         count = sum(closed.file not in self._unavailable for closed in self._missing())
         if not count:
             return ""
-        advice = self._storage_error or "wait for them to be fetched from other nodes"
+        advice = self._storage_error or "wait for replication from other nodes to complete"
         return f"{count} chunks of retained events are missing on this node; {advice}"
 
     async def _run(self) -> None:
@@ -360,7 +360,8 @@ class ChunkReplication:
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
         names = names_of(self._kernel.members.all())
         return "; ".join(
-            f"{names[node_id]} " + ("isn't responding" if advert.writable else "has a full disk")
+            f"{names[node_id]} "
+            + ("is not responding" if advert.writable else "is out of disk space")
             for node_id, advert in staying.items()
             if node_id in self._unresponsive or not advert.writable
         )
@@ -407,7 +408,7 @@ class ChunkReplication:
             data = await self._store.read(closed) if chunk is None else chunk.encode()
             if data is not None:
                 return data
-        raise UnavailableError("this node doesn't hold the chunk; try another node")
+        raise UnavailableError("chunk not found on this node; try another node")
 
 
 def _describe(chunks: Sequence[ClosedChunk]) -> str:

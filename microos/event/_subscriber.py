@@ -158,7 +158,7 @@ class ConsumerGroups:
         self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
-            "Events that retention removed before a consumer group had handled them.",
+            "Events deleted by the retention policy before a consumer group processed them.",
             ["group"],
             registry=kernel.telemetry.metrics,
         )
@@ -221,7 +221,10 @@ class ConsumerGroups:
         return (
             self.kernel.readiness.reason()
             or reason
-            or f"this node couldn't catch up within {PROBE_TIMEOUT:g} s; check its disk and network"
+            or (
+                f"this node failed to catch up with the event log within {PROBE_TIMEOUT:g} s; "
+                "check the node's disk and network connectivity"
+            )
         )
 
     async def expired(self, chunk: EventChunk) -> None:
@@ -232,7 +235,7 @@ class ConsumerGroups:
             if count:
                 self._expired.labels(name).inc(count)
                 advice = (
-                    "add consumers, or retain events longer with `microos event retention`"
+                    "add consumers or increase the retention period with `microos event retention`"
                     if group.consumers
                     else f"start a consumer, or run `microos event delete-group {name}`"
                 )
@@ -250,9 +253,9 @@ class ConsumerGroups:
                 # Each event is delivered to only one handler in the group, so it would be lost if
                 # that handler weren't subscribed to the event's topic.
                 raise ValueError(
-                    f"{declared.name} and {other.name} are both in group {declared.group!r} but "
-                    "have different topics; choose another group for one of them, or declare one "
-                    "handler for all these topics"
+                    f"{declared.name} and {other.name} are both in consumer group "
+                    f"{declared.group!r} but subscribe to different topics; use separate groups "
+                    "or declare a single handler for all of the topics"
                 )
         consumer = GroupConsumer(self, declared, subscriber)
         if not self.consumers:
@@ -365,7 +368,7 @@ class GroupConsumer:
         declared = self.declared
         require_read(self._kernel.access, declared.patterns)
         if not self._can_read:
-            raise UnavailableError("this node can't read new events")
+            raise UnavailableError("this node cannot read new events")
         self._has_stalled, self._queued = False, set()
         core = self.core = ConsumerCore(
             attempts=declared.attempts, ordered=declared.ordered, may_isolate=self._may_isolate
@@ -520,9 +523,7 @@ class GroupConsumer:
                 await self._clock.sleep_until(now + RETRY_DELAY)
             else:
                 if page.missing:
-                    reason = (
-                        "some older events are unavailable on all nodes, so the group skips them"
-                    )
+                    reason = "skipping older events that are unavailable on all nodes"
                     self._report_failure("", reason)
                 for stored in page.events:
                     core.offer(stored)
@@ -646,11 +647,11 @@ class GroupConsumer:
                 return None
             if stored.position in self._queued:
                 raise UnavailableError(
-                    f"{name} could not start within its timeout (this doesn't count as an "
-                    "attempt); check for a blocked event loop, or increase rpc.threads"
+                    f"{name} timed out before it could start (not counted as a delivery attempt); "
+                    "check for a blocked event loop or increase rpc.threads"
                 )
             raise UnavailableError(
-                f"{name} timed out and was cancelled; pass a longer timeout to `Service.on`"
+                f"{name} timed out and was cancelled; increase the timeout passed to `Service.on`"
             )
         except MicroosError as error:
             # Log the event ID here, because the separately logged traceback doesn't include it.
@@ -664,7 +665,7 @@ class GroupConsumer:
         id = effective_id(record, letter.stored.position)
         self._report_failure(
             record.topic,
-            f"event {id} becomes a dead letter after {letter.attempts} attempts: {letter.reason}",
+            f"event {id} is being dead-lettered after {letter.attempts} attempts: {letter.reason}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is already a dead letter.
@@ -707,7 +708,7 @@ def _arguments(
         else:
             value = msgspec.Raw(packed_value(record, subscriber.value_type))
     except (ValueError, RecursionError) as error:
-        reason = f"{endpoint} cannot decode the event: {error}"
+        reason = f"{endpoint} failed to decode the event: {error}"
         raise RejectedError(reason, endpoint=endpoint) from error
     arguments: tuple[object, ...] = (value, record.topic) if subscriber.takes_topic else (value,)
     if subscriber.takes_event:

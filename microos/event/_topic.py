@@ -53,9 +53,9 @@ def check_topic(topic: str) -> None:
         TypeError: If `topic` is not a string.
         ValueError: If it has an empty segment or a wildcard, or is too long.
     """
-    _check(topic, "a topic")
+    _check(topic, "topic")
     if "*" in topic:
-        raise ValueError(f"{topic!r} is not a topic: wildcards are only allowed in subscriptions")
+        raise ValueError(f"invalid topic {topic!r}: wildcards are only allowed in subscriptions")
 
 
 def check_publishable(topic: str) -> None:
@@ -68,7 +68,7 @@ def check_publishable(topic: str) -> None:
     if topic.startswith(PLATFORM_PREFIX):
         raise ValueError(
             f"cannot publish to {topic!r}: the prefix {PLATFORM_PREFIX!r} is reserved for "
-            "microos; choose another topic"
+            "internal use"
         )
 
 
@@ -86,12 +86,13 @@ def check_patterns(patterns: Sequence[str]) -> None:
             f"{len(patterns)}"
         )
     for pattern in patterns:
-        _check(pattern, "a topic")
+        _check(pattern, "topic")
         if pattern.rpartition(".")[2] in ("#", ">"):
             raise ValueError(f"invalid pattern {pattern!r}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
             raise ValueError(
-                f"{pattern!r}: a wildcard must be a whole segment, as in `order.*` or `order.**`"
+                f"invalid pattern {pattern!r}: a wildcard must occupy an entire segment, as in "
+                "`order.*` or `order.**`"
             )
 
 

@@ -223,8 +223,9 @@ class MessageBus:
         packed = msgspec.Raw(data)
         if len(packed) > limits.MESSAGE_MAX:
             raise LimitError(
-                f"a message to {topic!r} is {len(packed)} bytes, but the limit is "
-                f"{limits.MESSAGE_MAX}; put the data in the KV store and publish its key instead"
+                f"cannot publish to {topic!r}: message size ({len(packed)} bytes) exceeds the "
+                f"limit of {limits.MESSAGE_MAX} bytes; store the payload in the KV store and "
+                "publish its key instead"
             )
         if receivers is None:
             receivers = self._find_targets(topic)
@@ -410,8 +411,8 @@ class MessageBus:
         elif name not in self._overloaded:
             self._overloaded[name] = None
             reason = (
-                f"{name} is overloaded and is rejecting messages; speed it up, or add a subscriber "
-                "to its group"
+                f"{name} is overloaded and is rejecting messages; optimize the handler or add "
+                "more subscribers to the group"
             )
             self.failed(envelope, reason)
         return has_room
@@ -440,8 +441,8 @@ class MessageBus:
             name, arguments, sender, deadline, 1, NO_METADATA, 0, envelope.span, is_own=True
         )
         failure: str | None = (
-            f"{name} timed out after {subscriber.timeout:g} s and was cancelled; "
-            "pass a longer timeout to `Service.on`"
+            f"{name} timed out after {subscriber.timeout:g} s and was cancelled; increase the "
+            "timeout passed to `Service.on`"
         )
         try:
             with self._clock.timeout_at(deadline):
@@ -478,8 +479,9 @@ class MessageBus:
         require_read(self.access, reader.subscription.patterns)
         if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
-                f"this node already has {len(self._readers)} subscriptions, which is the limit; "
-                "subscribe to a pattern such as `user.*`, and filter the messages yourself",
+                f"this node has reached the limit of {len(self._readers)} subscriptions; "
+                "subscribe to a wildcard pattern such as `user.*` and filter messages in the "
+                "application",
                 reason="count",
             )
         # Announce the subscription before registering the reader, so that a failure doesn't leave a

@@ -128,12 +128,11 @@ class Bucket(Handle, Generic[T]):
 
     def __init__(self, options: BucketOptions) -> None:
         name, type, ttl, consistency, timeout = options
-        require_str("a bucket name", name)
+        require_str("bucket name", name)
         if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
             raise ValueError(
-                f"a bucket name must be 1 to {limits.KV_BUCKET_LENGTH} bytes long and contain no "
-                f"null byte, "
-                f"got {name!r}"
+                f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
+                "and must not contain null bytes"
             )
         self.name = name
         """The bucket's name."""
@@ -324,8 +323,8 @@ class Bucket(Handle, Generic[T]):
             return key.decode()
         except UnicodeDecodeError as error:
             raise RejectedError(
-                f"bucket {self.name!r}, key {key!r}: the key is not valid UTF-8; scan with a bytes "
-                "prefix, such as b''"
+                f"bucket {self.name!r}, key {key!r}: the key is not valid UTF-8; scan with a "
+                "bytes prefix, such as b'', to return keys as bytes"
             ) from error
 
     @any_thread
@@ -360,7 +359,8 @@ class Bucket(Handle, Generic[T]):
         except InvalidValueError as error:
             raise RejectedError(
                 f"bucket {self.name!r}, key {key!r}: the stored value is not a valid "
-                f"{type_name(self._codec.hint)}: {error}; read it with the type it was written with"
+                f"{type_name(self._codec.hint)}: {error}; open the bucket with a compatible value "
+                "type"
             ) from error
 
     # Writing.
@@ -375,8 +375,8 @@ class Bucket(Handle, Generic[T]):
         data = self._codec.encode(value, f"bucket {self.name!r}, key {key!r}")
         if len(data) > limits.KV_VALUE_MAX:
             raise LimitError(
-                f"bucket {self.name!r}, key {key!r}: the value is {len(data)} bytes, but at most "
-                f"{limits.KV_VALUE_MAX} are allowed; split it across several keys"
+                f"bucket {self.name!r}, key {key!r}: value size ({len(data)} bytes) exceeds the "
+                f"limit of {limits.KV_VALUE_MAX} bytes; split the value across several keys"
             )
         return data
 
@@ -491,7 +491,7 @@ class Bucket(Handle, Generic[T]):
         if is_certain and isinstance(error, LimitError):
             raise LimitError(
                 f"bucket {self.name!r}: {len(failed)} of {len(entries)} values were not written, "
-                f"starting with key {first!r}: {error}",
+                f"starting at key {first!r}: {error}",
                 reason=error.reason,
                 keys=tuple(failed),
             ) from error
@@ -499,7 +499,7 @@ class Bucket(Handle, Generic[T]):
             raise error
         raise UncertainError(
             f"bucket {self.name!r}: {len(failed)} of {len(entries)} values may not have been "
-            f"written, starting with key {first!r} ({error}); write them again",
+            f"written, starting at key {first!r} ({error}); retry the affected writes",
             keys=tuple(failed),
         ) from error
 
@@ -684,11 +684,11 @@ class Bucket(Handle, Generic[T]):
         )
         repeated = None if version is None else _validate_version(version, least=1)
         if condition is not None and version is not None:
-            raise TypeError("version can't be combined with if_absent or if_version; pass only one")
+            raise TypeError("version cannot be combined with if_absent or if_version")
         if condition is not None and consistency == "one":
             raise TypeError(
-                "consistency='one' can't be combined with if_absent or if_version, because "
-                "conditional writes need a quorum; omit consistency"
+                "consistency='one' cannot be combined with if_absent or if_version, because "
+                "conditional writes require a quorum; omit the consistency argument"
             )
         return await self._write(
             data,
@@ -798,18 +798,16 @@ def _encode_key(key: str | bytes) -> bytes:
         data = key
     else:
         raise TypeError(
-            f"a key must be str or bytes, got {type(key).__name__} {key!r}; convert it with str()"
+            f"key must be str or bytes, got {type(key).__name__} {key!r}; convert it with str()"
         )
     if not 0 < len(data) <= limits.KV_KEY_MAX:
-        raise LimitError(f"a key must be 1 to {limits.KV_KEY_MAX} bytes long, got {len(data)}")
+        raise LimitError(f"key must be 1 to {limits.KV_KEY_MAX} bytes long, got {len(data)}")
     return data
 
 
 def _condition(if_absent: bool, if_version: Version | int | None) -> Version | None:
     if if_absent and if_version:
-        raise TypeError(
-            f"if_absent can't be combined with if_version={if_version!r}; pass only one"
-        )
+        raise TypeError(f"if_absent and if_version={if_version!r} are mutually exclusive")
     if if_absent:
         return Version(0)
     return None if if_version is None else _validate_version(if_version, least=0)
@@ -817,10 +815,11 @@ def _condition(if_absent: bool, if_version: Version | int | None) -> Version | N
 
 def _validate_version(version: int, *, least: int) -> Version:
     if not isinstance(version, int):
-        raise TypeError(f"a version must be an int, got {type(version).__name__} {version!r}")
+        raise TypeError(f"version must be an int, got {type(version).__name__} {version!r}")
     if not least <= version < VERSION_LIMIT:
         raise ValueError(
-            f"{version!r} is not a valid version; use one from put(), read() or an error's facts"
+            f"{version!r} is not a valid version; use a version returned by put() or read(), or "
+            "one from an exception's `facts` attribute"
         )
     return Version(version)
 

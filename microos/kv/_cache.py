@@ -71,7 +71,7 @@ class ResultCache(msgspec.Struct, eq=False):
         """Log a failure to store a result, once per exception class."""
         if type(error) not in self._reported:
             self._reported.add(type(error))
-            _logger.warning("a result of %s was not cached: %s", self.name, error)
+            _logger.warning("failed to cache the result of %s: %s", self.name, error)
 
     async def invalidate(self, key: bytes) -> None:
         """Remove a key's value, or the claim of a load in progress."""

@@ -191,7 +191,8 @@ class StoreDriver:
             self._finish(
                 number,
                 UncertainError(
-                    "the cluster was replaced while the operation was in flight; try again",
+                    "the node switched to a different cluster while the operation was in flight; "
+                    "retry the operation",
                     reason="connection_lost",
                 ),
             )
@@ -310,7 +311,8 @@ class StoreDriver:
         if self._has_stopped:
             # A stopped core would still store and acknowledge a write that could never be read.
             raise NoQuorumError(
-                "the node has stopped; use the store inside `async with microos.open(...)`",
+                "the node has stopped; the key-value store is only available inside `async with "
+                "microos.open(...)`",
                 reason="stopped",
             )
         return self.core
@@ -395,7 +397,9 @@ class StoreDriver:
         core = self._core
         request = decode_request(body)
         if core is None:
-            raise RemoteProtocolError("received a store request before the node had started")
+            raise RemoteProtocolError(
+                "received a key-value store request before the node had started"
+            )
         if isinstance(request, RingRequestBatch):
             responses = self._serve_batch(core, request, sender)
             if core.has_effects:
@@ -551,7 +555,7 @@ class StoreDriver:
 
         endpoint = ENDPOINTS.get(type(request), ENDPOINT)
         if endpoint == ENDPOINT and backlog.get(node_id, 0) >= limits.KV_BACKLOG_BYTES:
-            done(OverloadedError("too many requests to the replica owner are in flight"))
+            done(OverloadedError("too many in-flight requests to the replica owner"))
             return
         try:
             body = encode(request)
@@ -560,7 +564,7 @@ class StoreDriver:
             self._kernel.calls.post(node_id, endpoint, body, deadline, ended)
         except Exception as error:
             self._kernel.telemetry.internal_error("kv", error)
-            ended(UncertainError("sending failed, but the request may have been transmitted"))
+            ended(UncertainError("send failed, but the request may already have been transmitted"))
 
     def _deadline(self) -> float:
         return min(self._core.deadline, self._report_at) if self._core is not None else inf

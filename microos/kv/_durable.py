@@ -248,19 +248,20 @@ class DurableStore:
             if not (await self.usage(deadline)).requires_data_dir:
                 return
             problem = (
-                f"bucket {bucket!r} is durable, but these voters have no data directory and would "
-                f"lose its data when they stop: {', '.join(lacking)}"
+                f"bucket {bucket!r} is durable, but the following voters have no data directory "
+                f"and would lose the bucket's data on shutdown: {', '.join(lacking)}"
             )
             if not kernel.members.any_has_data_dir():
                 raise RejectedError(
-                    f"{problem}; start them with `Settings.load(data_dir=...)`, MICROOS_DATA_DIR "
-                    "or `microos-node --data-dir`; in tests, use `microos.testing` or set "
-                    "`kv.require_data_dir` to false",
+                    f"{problem}; configure a data directory with `Settings.load(data_dir=...)`, "
+                    "MICROOS_DATA_DIR or `microos-node --data-dir`; in tests, use "
+                    "`microos.testing` or set `kv.require_data_dir` to false",
                     reason="no_data_dir",
                 )
             if self._clock.now() + 2 * RETRY_DELAY >= deadline:
                 raise UnavailableError(
-                    f"{problem}; try again once members with a data directory have become voters"
+                    f"{problem}; retry after members with a data directory have been promoted to "
+                    "voters"
                 )
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
@@ -358,7 +359,9 @@ class DurableStore:
         restores = self._restores
         await self._turns.take(name)
         if self._restores != restores:  # A restore may have emptied the state machine.
-            raise UnavailableError("the member's state was replaced while the update was queued")
+            raise UnavailableError(
+                "the member's replicated state was replaced while the update was queued"
+            )
         return self._entry(name)
 
     async def _changes_after(self, after: int) -> DurableKeyChanges:

@@ -91,8 +91,9 @@ class DurableBucket(Bucket[T]):
         assert isinstance(page, ScanPage)
         if page.names:
             raise RejectedError(
-                f"bucket {self.name!r} has keys in memory, so it can't be opened with "
-                "durable=True; copy the keys to a durable bucket with another name, or delete them",
+                f"bucket {self.name!r} already contains in-memory keys and cannot be opened with "
+                "durable=True; copy the keys to a durable bucket with a different name, or "
+                "delete them",
                 reason="bucket_kind",
             )
 
@@ -117,8 +118,8 @@ class DurableBucket(Bucket[T]):
     ) -> Version:
         if version is not None:
             raise RejectedError(
-                f"bucket {self.name!r}: durable buckets don't support version=, because versions "
-                "are assigned on commit; read the key and write it with if_version"
+                f"bucket {self.name!r}: durable buckets do not support the version argument "
+                "because versions are assigned on commit; use if_version for a conditional write"
             )
         required = None if condition is None else condition.to_bytes(VERSION_SIZE, "big")
         with self._span("delete" if value is None else "put"):

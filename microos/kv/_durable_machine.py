@@ -171,8 +171,8 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
         if growth > 0 and self.size + growth > self.quota:
             raise LimitError(
-                f"the durable buckets are full: they use {self.size} bytes of their quota of "
-                f"{self.quota}, and the write needs {growth} more; delete keys, or raise "
+                f"durable bucket quota exceeded: {self.size} of {self.quota} bytes are in use and "
+                f"the write requires {growth} more; delete unused keys or increase "
                 "`kv.durable_quota` on the voters",
                 reason="quota",
             )

@@ -42,20 +42,25 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
             view.node_id == me.node_id and view.crashes for view in kernel.members.adverts.views()
         )
         if not on_probation or len(ring.members) < limits.RING_REPLICAS:
-            detail = f", which is paused ({ring.paused})" if ring.paused else ""
-            return f"waiting to join the store's ring{detail}"
+            detail = f" (rebalancing is paused: {ring.paused})" if ring.paused else ""
+            return f"waiting to join the key-value store's ring{detail}"
     if ring.number == 1 and core.under_replicated and not ring.paused:
         # No data is transferred in the first ring epoch, so wait explicitly for confirmation that
         # all replica owners are alive.
-        return "waiting for the other owners of the store's first ring"
+        return "waiting for the other replica owners in the initial ring"
     owned, synced = ring.slots_of(me), core.replica.synced
     unsynced = (slot for slot in owned if slot not in synced and me in ring.replica_sets[slot][-1])
     if not all(map(anti_entropy.is_beyond_repair, unsynced)):
-        detail = ", and kv.memory is too small for them" if anti_entropy.is_full else ""
-        return f"{len(owned) - len(synced)} of its {len(owned)} slots are not in sync yet{detail}"
+        detail = " (kv.memory is too low to store them)" if anti_entropy.is_full else ""
+        return (
+            f"{len(owned) - len(synced)} of {len(owned)} assigned slots are not in sync yet{detail}"
+        )
     for owner, slots in ring.holdings.items():
         if not (core.is_up(owner) or ring.paused or all(map(anti_entropy.is_beyond_repair, slots))):
-            return f"the store is still replacing the replicas of {core.name_of(owner.node_id)}"
+            return (
+                "the key-value store is still rebuilding the replicas previously held by "
+                f"{core.name_of(owner.node_id)}"
+            )
     return ""
 
 
@@ -87,7 +92,7 @@ def handover_backlog(kernel: Kernel, core: StoreCore) -> HandoverBacklog | None:
         # Slot handovers are committed through the Raft log, so nodes that shut down concurrently
         # must stay up to provide a quorum for each other.
         slots = sum(len(ring.slots_of(owner)) for owner in draining_owners(ring, views))
-        description = f"{slots} slots of other stopping nodes"
+        description = f"{slots} slots owned by other nodes that are shutting down"
     if not slots or (not keys and (ring.paused or not kernel.log.has_leader)):
         return None
     if not (kernel.log.has_leader or kernel.log.staying_voters_have_quorum()):
@@ -126,9 +131,9 @@ def _obstacle(
     if core.ring.paused:
         return f"the ring is paused ({core.ring.paused})"
     if full := [core.name_of(view.node_id) for view in recipients if view.is_full]:
-        return f"kv.memory is exhausted on {', '.join(full)}"
+        return f"the kv.memory limit has been reached on {', '.join(full)}"
     if dead := [
         core.name_of(owner.node_id) for owner in down if owner not in core.ring.decommissioned
     ]:
-        return f"these owners are down: {', '.join(dead)}"
+        return f"the following replica owners are down: {', '.join(dead)}"
     return ""

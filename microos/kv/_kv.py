@@ -163,8 +163,8 @@ class Kv(Handle):
         """
         if durable and evict:
             raise ValueError(
-                f"bucket {name!r}: durable=True can't be combined with evict=True, because "
-                "a durable bucket never evicts values; remove one of the two options"
+                f"bucket {name!r}: durable=True cannot be combined with evict=True because "
+                "durable buckets do not support eviction"
             )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
         if durable:
@@ -302,16 +302,16 @@ class Kv(Handle):
             for m in members
         ):
             former = {each.node_id for each in holdings} - {member.node_id for member in members}
-            advice = "stop it first"
+            advice = "stop the node first"
             if former:
-                advice += f", or use the ID of a former node: {', '.join(sorted(former))}"
+                advice += f", or specify the ID of a former node: {', '.join(sorted(former))}"
             raise RejectedError(f"node {node!r} is alive and cannot be force-removed; {advice}")
         ids = dict.fromkeys([*named, node])
         owners = tuple(owner for owner in holdings if owner.node_id in ids)
         if not owners:
             raise RejectedError(
-                f"node {node!r} owns no slots, so there is nothing to remove; "
-                "`microos ring show` lists the owners"
+                f"node {node!r} owns no slots, so there is nothing to remove; run `microos ring "
+                "show` to list the slot owners"
             )
         return (
             await self._kernel.log.execute(

@@ -49,7 +49,7 @@ class _MemcachedBackend(BucketBackend):
         )
         if failed:
             raise UncertainError(
-                f"memcached failed to store {len(failed)} values; write them again"
+                f"memcached failed to store {len(failed)} values; retry the operation"
             )
 
     def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
@@ -74,7 +74,8 @@ class _MemcachedBackend(BucketBackend):
 
     def scan(self, prefix: bytes) -> Iterable[bytes]:
         raise RejectedError(
-            "memcached cannot list its keys; maintain an index under a separate key"
+            "memcached does not support listing keys; maintain an index under a separate key "
+            "instead"
         )
 
 

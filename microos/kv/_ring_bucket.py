@@ -50,8 +50,8 @@ class RingBucket(Bucket[T]):
             self._access.require(operation, self.name)
         if self.name in self._durable.names:
             raise RejectedError(
-                f"bucket {self.name!r} is durable; open it with durable=True, or choose another "
-                "name for the in-memory bucket",
+                f"bucket {self.name!r} is durable; open it with durable=True, or choose a "
+                "different name for the in-memory bucket",
                 reason="bucket_kind",
             )
 

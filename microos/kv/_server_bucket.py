@@ -110,7 +110,7 @@ class ServerBucket(Bucket[T]):
         super().__init__(BucketOptions(name, type, ttl, "quorum", server.timeout))
         if ":" in name:
             raise ValueError(
-                f"a bucket name on an external server can't contain a colon, got {name!r}"
+                f"invalid bucket name {name!r}: colons are not allowed with an external backend"
             )
         self._server = server
         self._run_blocking = run
@@ -127,11 +127,12 @@ class ServerBucket(Bucket[T]):
             causes = (error, error.__context__)
             if writes and not any(isinstance(cause, ConnectionRefusedError) for cause in causes):
                 raise UncertainError(
-                    f"{text}; the value may have been written, so read it back",
+                    f"{text}; the write may have been applied; read the key to verify",
                     reason="connection_lost",
                 ) from error
             raise UnavailableError(
-                f"{text}; check the server's address and status", reason="connection_lost"
+                f"{text}; check that the server is running and that the address is correct",
+                reason="connection_lost",
             ) from error
         return result
 
@@ -158,8 +159,8 @@ class ServerBucket(Bucket[T]):
     ) -> Version:
         if version is not None:
             raise RejectedError(
-                f"bucket {self.name!r}: version= is not supported on an external server; "
-                "read the value and write it with if_version"
+                f"bucket {self.name!r}: the version argument is not supported with an external "
+                "backend; use if_version for a conditional write"
             )
         name, new = self._prefix + key, _next_version()
         entry = None if value is None else _entry(new, value, ttl_ms)
@@ -220,8 +221,8 @@ class ServerBucket(Bucket[T]):
                 return
             if time.monotonic() > until:
                 raise UnavailableError(
-                    f"bucket {self.name!r}: nothing was written within {wait:g} s, because of "
-                    "concurrent updates to the key; try again later"
+                    f"bucket {self.name!r}: the write timed out after {wait:g} s due to "
+                    "contention on the key and was not applied; try again later"
                 )
             await self._sleep(CONFLICT_BACKOFF.jittered_delay(conflicts, random))
             conflicts += 1
@@ -286,7 +287,7 @@ class _InlineFrontEnd:
         except StopIteration as ended:
             result: R = ended.value
             return result
-        raise AssertionError("a blocking bucket tried to await an event loop")
+        raise AssertionError("a blocking bucket operation unexpectedly yielded to the event loop")
 
     def run_now(self, function: Callable[[], R]) -> R:
         return function()

@@ -135,14 +135,14 @@ class Lease(Handle):
         """
         if self.lost == "stopping":
             raise LeaseLostError(
-                f"{self._label} is being handed over because this node is stopping; return from "
-                "the leader task to release it",
+                f"{self._label} is being handed over because this node is shutting down; return "
+                "from the leader task to release it",
                 reason="stopping",
             )
         if self.lost:
             raise LeaseLostError(
-                f"{self._label} was lost ({self.lost}), and may have a new owner; reacquire it, "
-                "and check which of your writes took effect",
+                f"{self._label} was lost ({self.lost}) and may now be held by another owner; "
+                "reacquire it and verify which writes were applied",
                 reason=self.lost,
             )
 
@@ -226,24 +226,26 @@ class Sync(Handle):
         """
         ttl = self._settings.ttl if ttl is None else ttl
         wait = self._settings.wait if wait is None else wait
-        require_str("a lock name", name)
+        require_str("lock name", name)
         require_seconds("ttl", ttl)
         require_seconds("wait", wait)
         if not 0 < len(name) <= limits.LOCK_NAME_LENGTH:
             raise LimitError(
-                f"a lock name must have 1 to {limits.LOCK_NAME_LENGTH} characters, got {len(name)}"
+                f"lock name must be 1 to {limits.LOCK_NAME_LENGTH} characters long, got {len(name)}"
             )
         if not (ttl > 0 and math.isfinite(ttl)):
             raise ValueError(f"ttl must be positive and finite, got {ttl}")
         if not wait >= 0:
-            raise ValueError(f"wait must be at least 0, got {wait}; use inf to wait forever")
+            raise ValueError(
+                f"wait must be non-negative, got {wait}; use math.inf to wait indefinitely"
+            )
         if not (isinstance(limit, int) and 1 <= limit <= limits.LOCK_OWNERS_MAX):
             raise ValueError(
                 f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
             )
         if shared:
             if limit != 1:
-                raise ValueError("a shared lock can't have a limit; pass either shared or limit")
+                raise ValueError("shared and limit are mutually exclusive")
             limit = limits.LOCK_OWNERS_MAX
         return Lock(self, name, namespace, ttl, wait, limit)
 
@@ -390,7 +392,9 @@ class Lock(Handle):
 
     async def __aenter__(self) -> Lease:
         if self._session is not None:
-            raise RuntimeError("a lock can be entered only once; call node.sync.lock() again")
+            raise RuntimeError(
+                "a lock object can be entered only once; call node.sync.lock() to create a new one"
+            )
         if self._namespace == LEADERS:  # Don't trace leader elections, which can wait for days.
             lease = await self._acquire()
         else:
@@ -479,8 +483,8 @@ class Lock(Handle):
 
     def _stopped(self) -> NoQuorumError:
         return NoQuorumError(
-            f"{self._label} was not acquired because the node is stopping or has stopped; acquire "
-            "it while the node is open",
+            f"{self._label} was not acquired because the node is shutting down or has already "
+            "stopped",
             reason="stopped",
         )
 
@@ -558,7 +562,7 @@ class Lock(Handle):
         elif isinstance(result, LockBusy):
             self._is_submitted = False
             raise UnavailableError(
-                f"{self._label} is taken; pass wait=SECONDS to wait until it is free",
+                f"{self._label} is already held; pass wait=SECONDS to wait for it to be released",
                 reason="taken",
             )
 
@@ -583,18 +587,20 @@ class Lock(Handle):
     def _not_granted(self, session: NodeSession) -> MicroosError:
         if session.lost:
             return UnavailableError(
-                f"{self._label} was not acquired: this node's session ended while waiting; "
-                "try again",
+                f"{self._label} was not acquired: this node's session ended before the request "
+                "was granted; try again",
                 reason="deadline",
             )
         is_held_locally = any(
             each is not self and each._label == self._label and each._token is not None
             for each in self._sync._locks.values()
         )
-        owner = "this node already holds it" if is_held_locally else "its owner still holds it"
+        owner = (
+            "this node already holds it" if is_held_locally else "it is still held by another owner"
+        )
         return UnavailableError(
-            f"{self._label} was not acquired within {self._wait:g} s because {owner}; try again, "
-            "or pass a longer `wait`",
+            f"{self._label} was not acquired within {self._wait:g} s because {owner}; retry or "
+            "increase `wait`",
             reason="deadline",
         )
 

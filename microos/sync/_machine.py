@@ -118,11 +118,11 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         for text in (command.namespace, command.name):
             if len(text) > limits.LOCK_NAME_LENGTH:
                 raise LimitError(
-                    f"a lock name and its namespace may have at most {limits.LOCK_NAME_LENGTH} "
-                    f"characters each, got {len(text)}"
+                    f"lock name and namespace must each be at most {limits.LOCK_NAME_LENGTH} "
+                    f"characters long, got {len(text)}"
                 )
         if not command.name:
-            raise RejectedError("a lock name must not be empty")
+            raise RejectedError("lock name must not be empty")
         match command:
             case AcquireLock():
                 return self._acquire(session, command, stamp, events)
@@ -142,8 +142,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             return LockQueued(1 + list(lock.waiters).index(claimant))
         if not lock.owners and len(self._locks) >= limits.LOCKS_MAX:
             raise LimitError(
-                f"cannot acquire lock {body.name!r}: the limit is {limits.LOCKS_MAX} locks; "
-                "release unused locks first",
+                f"cannot acquire lock {body.name!r}: the limit of {limits.LOCKS_MAX} locks has "
+                "been reached; release unused locks first",
                 reason="count",
             )
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
@@ -152,7 +152,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             return LockBusy(*next(iter(lock.owners)))
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
             raise OverloadedError(
-                f"lock {body.name!r} already has {limits.LOCK_WAITERS_MAX} waiters; try again later"
+                f"lock {body.name!r} has reached the limit of {limits.LOCK_WAITERS_MAX} waiters; "
+                "try again later"
             )
         clock = body.time - stamp.time
         lock.waiters[claimant] = _LockClaim(*claimant, stamp.index, limit, body.node, clock)

@@ -789,7 +789,7 @@ def test_no_member_can_impersonate_another() -> None:
 
         # Services: n3's join token only permits `orders`.
         cluster[3].discovery.announce("orders")
-        with pytest.raises(UnauthorizedError, match="may not announce 'bank'"):
+        with pytest.raises(UnauthorizedError, match="not authorized to announce 'bank'"):
             cluster[3].discovery.announce("bank")
         cluster[3]._kernel.members.may_announce = lambda node_id, service: True  # type: ignore[method-assign]
         cluster[3].discovery.announce("bank")

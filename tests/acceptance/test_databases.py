@@ -381,7 +381,7 @@ def test_events_are_committed_with_their_record_and_published_once(server: Serve
         with pytest.raises(ConflictError):
             await orders.create("o-0", Order("bob", 0), publish={"order.put": Order("bob", 0)})
 
-        with pytest.raises(RejectedError, match="can't be written directly"):
+        with pytest.raises(RejectedError, match="cannot be written to directly"):
             await node.db.table("microos_outbox", database="bar").delete("a")
 
         # The events get published, but can't be deleted from the outbox.

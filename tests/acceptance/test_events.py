@@ -164,7 +164,7 @@ def test_event_reaches_a_node_with_another_seed_once_and_unchanged() -> None:
             assert (await anext(files)).value == bytes(1_000_000)
             async with d.event.topic("**").subscribe(since=0, metadata={"by": "ann"}) as of_ann:
                 assert (await anext(of_ann)).id == "i"
-            with pytest.raises(LimitError, match=r"file\.saved.* limit is 1048576") as rejected:
+            with pytest.raises(LimitError, match=r"file\.saved.* limit of 1048576") as rejected:
                 await topic.publish(bytes(limits.EVENT_MAX + 1))
             assert rejected.value.reason == "size"
         await a.event.topic("order.paid").publish('{"id": 2}', content_type="application/json")
@@ -737,7 +737,7 @@ def test_a_group_can_be_deleted_once_it_has_no_consumers() -> None:
                 await cluster.sleep(1.0)
         await events.delete_group("mailer")
         assert await events.groups() == []
-        with pytest.raises(microos.RejectedError, match="there is no group 'mailer'"):
+        with pytest.raises(microos.RejectedError, match="group 'mailer' does not exist"):
             await events.delete_group("mailer")
 
     run_cluster(

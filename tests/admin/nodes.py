@@ -259,7 +259,7 @@ class FakeMonitor:
 
     async def checks(self, *, service: str, timeout: float) -> ClusterChecks:
         if service == "shpo":
-            raise ValueError("no node runs the service 'shpo'")
+            raise ValueError("no instances of service 'shpo' are running")
         checks = [
             CheckResult("orders", "disk", "a", "passing"),
             CheckResult("stock", "database", "a", "critical", "no \x1b[31m connection", 1.5, 0.25),
@@ -296,7 +296,7 @@ class FakeSync:
             while name in self.owned:
                 await self.freed.wait()
         if name in self.owned:
-            raise UnavailableError(f"lock {name!r} is taken", reason="taken")
+            raise UnavailableError(f"lock {name!r} is already held", reason="taken")
         self.granted += 1
         with trio.CancelScope() as scope:
             self.owned[name] = scope

@@ -149,9 +149,9 @@ async def test_a_change_cannot_damage_a_secret_or_store_it_in_plaintext(app: App
         ("db.password.text", "new", False),
         ("db.password.text", "new", True),
     ):
-        with pytest.raises(RejectedError, match=f"config '{path}' would replace a secret"):
+        with pytest.raises(RejectedError, match=f"config '{path}' would overwrite .* a secret"):
             await config.set(path, value, secret=is_secret)
-    with pytest.raises(RejectedError, match="config 'db' would replace a secret"):
+    with pytest.raises(RejectedError, match=r"config 'db' would overwrite .* a secret"):
         await config.value("db", dict[str, Any]).set({**read, "user": "bob"})
     assert config.get("db") == {"user": "ann", "password": {"text": "hunter2"}}
     await config.set("db.password", "new", secret=True)
@@ -162,7 +162,7 @@ async def test_a_change_cannot_damage_a_secret_or_store_it_in_plaintext(app: App
     clear = await config.set("db", {"password": "in clear"})
     await config.set("db", {"user": "eve"})
     await config.set("db.password", "new", secret=True)
-    with pytest.raises(RejectedError, match="config 'db' would replace a secret"):
+    with pytest.raises(RejectedError, match=r"config 'db' would overwrite .* a secret"):
         await config.rollback("db", clear)
     await config.set("db", {"user": "eve"})
     await config.rollback("db", clear)
@@ -184,5 +184,5 @@ async def test_invalid_arguments_are_rejected(app: App) -> None:
             await operation(timeout=wrong)
     with pytest.raises(TypeError, match="if_version must be an int as returned by `set`"):
         await config.set("a", 1, if_version=wrong)
-    with pytest.raises(LimitError, match=r"no empty part, got 'a\.\.b'; use dot-separated names"):
+    with pytest.raises(LimitError, match=r"path 'a\.\.b': .*no empty segments; use dot-separated"):
         config.get("a..b")

@@ -161,5 +161,5 @@ async def test_reads_of_events_take_a_timeout(app: App) -> None:
     await node.event.topic("order.placed", int).publish(1, key="ann")
 
     assert len(await node.event.chain("ann", timeout=PATIENCE)) == 1
-    with pytest.raises(UnavailableError, match=r"event\.search did not finish within 0 s"):
+    with pytest.raises(UnavailableError, match=r"event\.search timed out after 0 s"):
         await node.event.search("order.*", timeout=0)

@@ -136,10 +136,10 @@ async def test_invalid_names_and_keys_are_rejected(app: App) -> None:
             kv.bucket(name)
     for operation in operations:
         for key in ("", b"", "x" * (KV_KEY_MAX + 1), "ü" * 513):
-            with pytest.raises(LimitError, match="a key must be 1 to 1024 bytes long, got"):
+            with pytest.raises(LimitError, match="key must be 1 to 1024 bytes long, got"):
                 await operation(key)
         for other in (5, None, ("a", 1)):
-            message = f"a key must be str or bytes, got {type(other).__name__} {other!r}; convert"
+            message = f"key must be str or bytes, got {type(other).__name__} {other!r}; convert"
             with pytest.raises(TypeError, match=re.escape(message)):
                 await operation(other)
         with pytest.raises(ValueError, match="cannot be encoded as UTF-8; pass bytes instead"):
@@ -158,13 +158,13 @@ async def test_invalid_options_are_rejected(app: App) -> None:
         await things.get("k", timeout=wrong)
     with pytest.raises(TypeError, match="timeout must be a number of seconds, got str '9'"):
         await kv.force_remove("n3", timeout=wrong)
-    with pytest.raises(TypeError, match="a version must be an int, got str '9'"):
+    with pytest.raises(TypeError, match="version must be an int, got str '9'"):
         await things.put("k", 1, if_version=wrong)
     with pytest.raises(
         TypeError, match="expected a list of keys, got '9'; use get\\(\\) for a single key"
     ):
         await things.get_many(wrong)
-    with pytest.raises(TypeError, match="a bucket name must be a str, got int 5"):
+    with pytest.raises(TypeError, match="bucket name must be a str, got int 5"):
         kv.bucket(cast(Any, 5))
     with pytest.raises(ValueError, match="one of one, quorum, got '9'"):
         kv.bucket("things", consistency=wrong)
@@ -197,7 +197,7 @@ async def test_a_name_is_either_durable_or_in_memory(app: App) -> None:
 
     for name, durable, message in (
         ("stock", False, "bucket 'stock' is durable; open it with durable=True"),
-        ("carts", True, "bucket 'carts' has keys in memory"),
+        ("carts", True, "bucket 'carts' already contains in-memory keys"),
     ):
         other = second.bucket(name, int, durable=durable)
         for use in (other.get, other.incr, other.delete):
@@ -205,7 +205,7 @@ async def test_a_name_is_either_durable_or_in_memory(app: App) -> None:
                 await use("k")
     assert await second.buckets() == ["carts", "stock"]
     assert await second.existing_bucket("stock").get("book") == 10
-    with pytest.raises(ValueError, match="can't be combined with evict=True"):
+    with pytest.raises(ValueError, match="cannot be combined with evict=True"):
         first.bucket("stock", durable=True, evict=True)
 
     await first.bucket("carts", int).delete("ann")

@@ -191,7 +191,7 @@ def test_the_next_node_in_a_directory_keeps_the_lock_of_a_running_thread(tmp_pat
         first.__exit__(None, None, None)
         with blocking.open(settings=settings) as second:
             second.wait_ready(PATIENCE)
-            with pytest.raises(UnavailableError, match="is taken"):
+            with pytest.raises(UnavailableError, match="is already held"):
                 second.sync.lock("ledger", wait=0).__enter__()
         may_return.set()
 

@@ -103,7 +103,7 @@ async def test_invalid_arguments_are_rejected(app: App) -> None:
     lock, wrong = (await app.open()).sync.lock, cast(Any, "5")
 
     assert Settings().sync.ttl == 15.0
-    with pytest.raises(TypeError, match="a lock name must be a str, got int 5"):
+    with pytest.raises(TypeError, match="lock name must be a str, got int 5"):
         lock(cast(Any, 5))
     with pytest.raises(TypeError, match="ttl must be a number of seconds, got str '5'"):
         lock("ledger", ttl=wrong)
@@ -112,5 +112,5 @@ async def test_invalid_arguments_are_rejected(app: App) -> None:
     for option, value in (("ttl", 0), ("ttl", -1), ("wait", -1), ("limit", 0)):
         with pytest.raises(ValueError, match=f"{option} must be"):
             lock("ledger", **cast(Any, {option: value}))
-    with pytest.raises(ValueError, match="pass either shared or limit"):
+    with pytest.raises(ValueError, match="shared and limit are mutually exclusive"):
         lock("ledger", shared=True, limit=2)

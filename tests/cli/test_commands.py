@@ -188,7 +188,10 @@ async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
     found = json.loads(data.stdout)
     assert [check["state"] for check in found["checks"]] == ["passing", "critical"]
     assert found["missing"] == ["b"]
-    assert (wrong.returncode, wrong.stderr) == (5, b"microos: no node runs the service 'shpo'\n")
+    assert (wrong.returncode, wrong.stderr) == (
+        5,
+        b"microos: no instances of service 'shpo' are running\n",
+    )
 
 
 async def test_the_exit_code_depends_on_the_error() -> None:

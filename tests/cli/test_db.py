@@ -64,10 +64,7 @@ def test_an_application_and_the_command_line_use_the_same_records(tmp_path: Path
 
         wrong = microos("search", "shop", "orders", "total=x")
         assert wrong.returncode == 5
-        assert (
-            "the field 'total' has values of kind integer, but the search passed str"
-            in wrong.stderr
-        )
+        assert "cannot compare integer field 'total' with a value of type str" in wrong.stderr
         eventually(lambda: nodes.all[0].terminate() == 0, "the node has stopped")
 
 
@@ -76,5 +73,5 @@ def test_an_invalid_url_is_reported_without_its_password(tmp_path: Path) -> None
         (node,) = nodes.make(1, "--db", "shop=oracle://ann:hidden@10.0.0.5/shop")
         node.start()
         assert node.wait() == 2
-        assert "--db shop: a database URL must start with a supported scheme" in node.log_text()
+        assert "--db shop: unsupported database URL scheme" in node.log_text()
         assert "hidden" not in node.log_text()

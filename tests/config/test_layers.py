@@ -153,7 +153,7 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
 ) -> None:
     node = OneNode(nursery)
     config = node.config
-    with pytest.raises(RejectedError, match="the cluster has no secret"):
+    with pytest.raises(RejectedError, match="no cluster secret is configured"):
         await config.set("db.password", "hunter2", secret=True)
     old, new = b"a" * 32, b"b" * 32
     node.keyring = Keyring((old,), "shop")
@@ -186,7 +186,7 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
     node.keyring.replace((new, old))
     assert config.get("db.password.text") == "hunter2"
     node.keyring.replace((new,))
-    with pytest.raises(RejectedError, match="does not have"):
+    with pytest.raises(RejectedError, match="not configured on this node"):
         config.get("db.password")
     assert config.get("db.user") == "ann"
 
@@ -297,7 +297,7 @@ async def test_overrides_are_bounded(
     config.override("a", 1)
     config.override("a", 2)
 
-    with pytest.raises(LimitError, match="clear some first"):
+    with pytest.raises(LimitError, match="clear unused overrides first"):
         config.override("b", 1)
     with pytest.raises(LimitError, match="exceeds the limit"):
         config.override("a", "x" * limits.DOCUMENT_MAX)

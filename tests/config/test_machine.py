@@ -94,7 +94,7 @@ def test_a_conflict_names_the_required_and_the_current_version() -> None:
 
     assert isinstance(response, CommandRejected)
     assert (response.error, response.reason) == ("ConflictError", "version")
-    assert "config document 'd' is at version 2, not 1; read it again" in response.message
+    assert "config document 'd' is at version 2, not 1; reload the document" in response.message
     assert log.value() == {"a": 2}
     assert log.put({"a": 3}, if_version=2) == written(log, 3)
 

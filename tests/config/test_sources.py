@@ -94,7 +94,7 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
         await eventually(lambda: "line 2" in source_of(config, other).error)
         assert config.get("b.n") == 0
         other.write_text("")  # Truncate the file, as a full disk would.
-        await eventually(lambda: "it is empty" in source_of(config, other).error)
+        await eventually(lambda: "the source is empty" in source_of(config, other).error)
         assert config.get("b.n") == 0
         assert source_of(config, missing).error == "No such file or directory"
         missing.write_text("c: {n: 1}")

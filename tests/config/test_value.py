@@ -129,7 +129,9 @@ async def test_the_defaults_of_the_type_are_read_if_no_value_is_set(
 
     assert config.value("orders", Limits).current == Limits()
     assert config.value("orders", cast(Any, Limits | None)).current is None
-    with pytest.raises(RejectedError, match="config 'orders' is not set, and int has no defaults"):
+    with pytest.raises(
+        RejectedError, match="config 'orders' is not set, and int cannot be constructed"
+    ):
         assert config.value("orders", int).current
 
 

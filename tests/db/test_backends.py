@@ -309,7 +309,7 @@ def test_values_must_have_the_type_of_their_field(database: Database) -> None:
             database.search(schema, SearchRequest(where))
     with pytest.raises(RejectedError, match="doesn't match the table's schema"):
         put(database, TableDefinition("kinds"), "b", {"n": "1"})
-    with pytest.raises(RejectedError, match="outside the years 1 to 9999"):
+    with pytest.raises(RejectedError, match=r"out of range .years 1 to 9999"):
         put(
             database,
             TableDefinition("times", {"t": "time"}),
@@ -318,10 +318,10 @@ def test_values_must_have_the_type_of_their_field(database: Database) -> None:
         )
     with pytest.raises(RejectedError, match="the field 'n' is stored as integer"):
         database.read(TableDefinition("kinds", {"n": "text"}), "a")
-    with pytest.raises(RejectedError, match=r"no table 'kind'; its tables are: .*kinds"):
+    with pytest.raises(RejectedError, match=r"'kind' does not exist .*available tables: .*kinds"):
         database.read(TableDefinition("kind"), "a")
     for other in (TableDefinition("Kinds", {}), TableDefinition("kinds", {"S": "text"})):
-        with pytest.raises(RejectedError, match="only in case"):
+        with pytest.raises(RejectedError, match="must differ by more than case"):
             database.read(other, "a")
 
 

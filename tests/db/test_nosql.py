@@ -168,7 +168,7 @@ def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch
 
 def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
     for url, problem in (
-        ("cassandra://shop:secret@db", "must end with the keyspace"),
+        ("cassandra://shop:secret@db", "must specify the keyspace"),
         ("cassandra://shop:se/cret@db/shop", "for TLS; percent-encode"),
         ("opensearch+tls://shop:secret@db", r"or opensearch\+https://… for TLS"),
         ("opensearch://shop:secret@db:port", "for TLS; percent-encode"),

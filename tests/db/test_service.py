@@ -112,5 +112,5 @@ async def test_cancelling_serve_releases_the_name_and_closes_the_connections(
 
 async def test_the_error_for_an_invalid_name_quotes_it() -> None:
     async with microos.open() as node:
-        with pytest.raises(ValueError, match="underscores, got 'my shop'"):
+        with pytest.raises(ValueError, match=r"name 'my shop': .*underscores"):
             await node.db.serve("my shop", "sqlite://")

@@ -352,11 +352,11 @@ def test_a_missing_driver_is_reported(
 
 def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
     for url, problem in (
-        ("postgresql://shop:secret@db", "no database"),
-        ("postgresql://shop:se/cret@db:port/shop", "an invalid format"),
-        ("mysql://shop:secret@db", "no database"),
-        ("mysql://shop:se/cret@db:port/shop", "an invalid format"),
-        ("mysql://shop:12/cret@db/shop", "an invalid format"),
+        ("postgresql://shop:secret@db", "missing database name"),
+        ("postgresql://shop:se/cret@db:port/shop", "bad format"),
+        ("mysql://shop:secret@db", "missing database name"),
+        ("mysql://shop:se/cret@db:port/shop", "bad format"),
+        ("mysql://shop:12/cret@db/shop", "bad format"),
         ("mysql://shop:secret@db/shop?sslmode=require", "unexpected keyword argument 'sslmode'"),
     ):
         with pytest.raises(ValueError, match=problem) as rejected:

@@ -89,14 +89,14 @@ async def test_invalid_ids_and_values_are_rejected_before_the_call() -> None:
 
     with pytest.raises(TypeError, match="table 'cities', record 'a': expected Plain, got dict"):
         await table.put("a", {"city": 1})
-    with pytest.raises(LimitError, match="the limit is 1048576"):
+    with pytest.raises(LimitError, match="the limit of 1048576"):
         await table.put("a", {"city": "x" * (1 << 20)})
     for id in ("", "x" * 256, "a\0"):
         with pytest.raises(ValueError, match="1 to 255 characters"):
             await table.read(id)
     with pytest.raises(ValueError, match="ttl must be positive"):
         await table.put("a", {"city": "x"}, ttl=0.0)
-    with pytest.raises(ValueError, match="is reserved for microos"):
+    with pytest.raises(ValueError, match="is reserved for internal use"):
         await table.put("a", {"city": "x"}, publish={"microos.started": 1})
     with pytest.raises(ValueError, match="letters, digits and underscores"):
         Table[Any]('cities"; DROP', Plain, lambda *call: None, cast(Any, None))

@@ -68,10 +68,10 @@ def test_malformed_schema_is_counted_and_the_next_instance_is_used(schema: bytes
 def test_oversized_schema_and_too_many_endpoints_are_rejected() -> None:
     members = Members()
 
-    with pytest.raises(LimitError, match=r"bytes in the schema of shop\.place"):
+    with pytest.raises(LimitError, match=r"schema for shop\.place .*exceeds"):
         members.discovery.announce("shop", schemas={"place": bytes(limits.SCHEMA_MAX + 1)})
     for endpoints, schemas in ((1025, 0), (0, 1025)):
-        with pytest.raises(LimitError, match="expected at most 1024 endpoints in 'shop'"):
+        with pytest.raises(LimitError, match=r"'shop' defines too many endpoints .*maximum 1024"):
             members.discovery.announce(
                 "shop",
                 endpoints=tuple(map(str, range(endpoints))),
@@ -87,7 +87,7 @@ def test_record_that_other_nodes_could_not_read_is_rejected(wrong: dict[str, Any
     members = Members()
     members.discovery.announce("shop")
 
-    with pytest.raises(TypeError, match="service 'bank': expected a string version"):
+    with pytest.raises(TypeError, match="service 'bank': version must be a string"):
         members.discovery.announce("bank", **wrong)
 
     assert members.discovery.services() == ("shop",)

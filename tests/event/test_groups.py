@@ -338,6 +338,9 @@ def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
     rejected = join(3, "order.placed")
     assert isinstance(rejected, CommandRejected)
-    assert "'g' has consumers with different topics: order.paid, order.placed" in rejected.message
+    assert (
+        "'g' is already subscribed to different topics: order.paid, order.placed"
+        in rejected.message
+    )
     machine.on_sessions_ended((SessionId(1), SessionId(2)), STAMP)
     assert join(3, "order.placed") == GroupCommandApplied()

@@ -173,7 +173,7 @@ def test_events_in_the_log_conform() -> None:
         await conform([cluster[0], cluster[3]])
 
         await cluster[0].event.retention(quotas={"small": 1500})
-        with pytest.raises(ValueError, match=r"'small\.\*' is not a topic"):
+        with pytest.raises(ValueError, match=r"invalid topic 'small\.\*'"):
             await cluster[0].event.retention(quotas={"small.*": 1500})
         small = cluster[3].event.topic("small", bytes)
         with pytest.raises(LimitError, match="its quota of 1500 bytes"):
@@ -282,7 +282,7 @@ async def test_events_in_redis_survive_a_restart_of_the_server(server: Server) -
             nursery.start_soon(collect, member)
             nursery.start_soon(collect, client)
             server.stop()
-            with pytest.raises(UnavailableError, match="check the server and its address"):
+            with pytest.raises(UnavailableError, match="check that Redis is running"):
                 await topic.publish(3)
             with pytest.raises(UnavailableError):
                 await client.event.search()
@@ -300,7 +300,7 @@ async def test_publishing_to_a_hung_redis_times_out(server: Server) -> None:
         server.process.send_signal(signal.SIGSTOP)
         with pytest.raises(UncertainError, match="no response within"):
             await topic.publish(2, timeout=0.5)
-        with pytest.raises(UnavailableError, match="nothing was sent"):
+        with pytest.raises(UnavailableError, match="was not sent"):
             await topic.publish(3, timeout=0.5)
         server.process.send_signal(signal.SIGCONT)
         await topic.publish(4)
@@ -387,7 +387,7 @@ async def test_redis_stores_a_batch_atomically_and_removes_old_events(server: Se
             await topic.publish_many([b"", b""])
         redis.config_set("maxmemory", 0)
         assert await member.event.search() == []
-        with pytest.raises(RejectedError, match="topic quotas aren't supported"):
+        with pytest.raises(RejectedError, match="topic quotas are not supported"):
             await client.event.retention(quotas={"order.placed": 1})
 
         stream, state = member.event._store._stream, member.event._store._state  # type: ignore[attr-defined]
@@ -417,7 +417,7 @@ async def test_publishing_is_uncertain_if_the_response_is_missing() -> None:
         port = listener.socket.getsockname()[1]
         settings = Settings.local(event={"backend": f"redis://127.0.0.1:{port}?protocol=2"})
         async with microos.open(settings=settings) as node:
-            with pytest.raises(UncertainError, match="safe to republish those that have an `id`"):
+            with pytest.raises(UncertainError, match="only safe for events published with an `id`"):
                 await node.event.topic("order.placed", int).publish(1)
         assert len(requests) == 1
         nursery.cancel_scope.cancel()

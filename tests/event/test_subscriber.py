@@ -95,7 +95,7 @@ def test_json_that_handlers_cannot_decode_becomes_a_dead_letter() -> None:
         await cluster.wait_until(lambda: found == [5, 1 << 64], 1.0)
         (letter,) = await cluster[0].event.search("order.placed.dlq")
         assert letter.value == b"{"
-        assert "cannot decode the event" in letter.metadata["microos.reason"]
+        assert "failed to decode the event" in letter.metadata["microos.reason"]
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
 
@@ -215,7 +215,7 @@ async def test_handlers_of_one_application_cannot_share_a_group_with_different_t
     async def thank(value: int) -> None: ...
 
     with pytest.raises(
-        ValueError, match=r"mailer.thank and mailer.confirm are both in group 'mailer'"
+        ValueError, match=r"mailer.thank and mailer.confirm are both in consumer group 'mailer'"
     ):
         async with microos.open(mailer, settings=Settings.local()):
             pass

@@ -33,17 +33,17 @@ def test_platform_events_and_dead_letters_are_selected_only_by_name() -> None:
 @pytest.mark.parametrize("topic", ["", "a..b", ".a", "a.", "a.*", "x" * 257])
 def test_invalid_topic_is_rejected(topic: str) -> None:
     with pytest.raises(
-        ValueError, match=r"a topic must be a dot-separated name|only allowed in subscriptions"
+        ValueError, match=r"topic must be a dot-separated name|only allowed in subscriptions"
     ):
         check_topic(topic)
 
 
 @pytest.mark.parametrize("pattern", ["", "a..b", "a*", "a.***", "x" * 257])
 def test_invalid_pattern_is_rejected(pattern: str) -> None:
-    with pytest.raises(ValueError, match=r"a dot-separated name|must be a whole segment"):
+    with pytest.raises(ValueError, match=r"a dot-separated name|must occupy an entire segment"):
         check_patterns([pattern])
 
 
 def test_topic_must_be_a_string() -> None:
-    with pytest.raises(TypeError, match="a topic must be a str, got int 5"):
+    with pytest.raises(TypeError, match="topic must be a str, got int 5"):
         check_topic(5)  # type: ignore[arg-type]

@@ -275,7 +275,7 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
         assert status == 200, (request, data)
 
     assert data["allowed"]
-    assert "no group" in gateway.ask("DELETE", "/groups/mailer", admin)[1]["message"]
+    assert "does not exist" in gateway.ask("DELETE", "/groups/mailer", admin)[1]["message"]
     assert node.kv.bucket("visits").get("home") == 2
     assert node.routes.all() == {"shop": {"1.2": 0.1}}
     change = node.config.audit(name="prices")[0]

@@ -186,7 +186,7 @@ async def test_buckets_on_memcached_conform() -> None:
     with running("memcached") as port:
         buckets = memcached.MemcachedBuckets(f"127.0.0.1:{port}")
         await conform(buckets.bucket, scans=False)
-        with pytest.raises(RejectedError, match="memcached cannot list its keys"):
+        with pytest.raises(RejectedError, match="memcached does not support listing keys"):
             await anext(buckets.bucket("things").scan())
     await fail_without_a_server(buckets)
 
@@ -217,9 +217,7 @@ def test_buckets_work_in_asyncio_and_in_threads() -> None:
     assert counters.update("k", lambda value: value // 2, initial=0) == 100
     assert list(counters.scan()) == [("k", 100)]
     assert next(counters.watch("k")).value == 100
-    with pytest.raises(
-        ValueError, match="a bucket name on an external server can't contain a colon"
-    ):
+    with pytest.raises(ValueError, match="colons are not allowed with an external backend"):
         buckets.bucket("a:b")
 
 

@@ -196,7 +196,7 @@ UNFIT: list[tuple[Any, object, str]] = [
     (list[int], ["1"], "expected list[int], got list: "),
     (Annotated[int, msgspec.Meta(ge=0)], -1, "invalid int: Expected `int` >= 0"),
     (Any, object(), "object objects cannot be encoded"),
-    (Any, 2**70, "does not fit into 64 bits"),
+    (Any, 2**70, "out of the 64-bit range"),
     (Any, "\ud800", "lone surrogate"),
 ]
 
@@ -226,7 +226,7 @@ async def test_a_value_of_the_wrong_type_is_rejected(type: Any, value: object, r
 async def test_a_value_that_is_too_long_is_rejected() -> None:
     things = Local().bucket(bytes)
 
-    with pytest.raises(LimitError, match="bucket 'things', key 'k': the value is") as rejected:
+    with pytest.raises(LimitError, match="bucket 'things', key 'k': value size") as rejected:
         await things.put("k", bytes(limits.KV_VALUE_MAX))
 
     assert rejected.value.reason == "size"

@@ -231,7 +231,7 @@ def test_callers_do_not_queue_behind_loads_that_store_nothing(
 
     cluster = Cluster(1, seed=7, services=services)
     cluster.run(scenario)
-    assert caplog.text.count("a result of weather was not cached") == 1
+    assert caplog.text.count("failed to cache the result of weather") == 1
 
 
 def test_the_ttl_must_be_positive() -> None:

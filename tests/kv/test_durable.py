@@ -199,7 +199,7 @@ def test_the_leaders_quota_rejects_growth_and_keeps_acknowledged_data() -> None:
             partial(blobs.put, "new", large, if_absent=True),
             partial(blobs.update, "00", lambda _: large, initial=b""),
         ):
-            with pytest.raises(LimitError, match="the durable buckets are full"):
+            with pytest.raises(LimitError, match="durable bucket quota exceeded"):
                 await write()
 
         for machine in cluster.machines[:3]:

@@ -109,7 +109,9 @@ async def test_the_rejection_lists_former_nodes_whose_names_have_been_reused() -
     kernel = FakeKernel()
     del kernel.states[C]
 
-    with pytest.raises(RejectedError, match=f"stop it first, or use the ID of a former node: {C}$"):
+    with pytest.raises(
+        RejectedError, match=f"stop the node first, or specify the ID of a former node: {C}$"
+    ):
         await kv_on(kernel).force_remove("a")
     await kv_on(kernel).force_remove(C)
 

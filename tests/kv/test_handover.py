@@ -161,7 +161,7 @@ def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_ove
     async def scenario(cluster: Cluster) -> None:
         await fill(cluster, 64)
         await start(cluster, 1, kv=small.kv)
-        with pytest.raises(NoQuorumError, match=r"kv\.memory is too small"):
+        with pytest.raises(NoQuorumError, match=r"kv\.memory is too low"):
             await cluster[1].wait_ready(10.0)
 
         await cluster.stop(0)
@@ -171,7 +171,9 @@ def test_a_node_without_room_for_its_replicas_is_not_ready_and_takes_nothing_ove
     cluster = run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
 
     (incomplete,) = reported(cluster, HandoverIncomplete)
-    assert incomplete.reason.endswith("no progress for 8 s: kv.memory is exhausted on n1")
+    assert incomplete.reason.endswith(
+        "no progress for 8 s: the kv.memory limit has been reached on n1"
+    )
 
 
 def test_one_node_without_room_does_not_hold_up_the_others() -> None:
@@ -183,7 +185,7 @@ def test_one_node_without_room_does_not_hold_up_the_others() -> None:
         await cluster[0].wait_ready(30.0)
 
         assert await read(cluster, values) == values
-        assert "kv.memory is too small" in cluster[3].monitor._readiness().reason
+        assert "kv.memory is too low" in cluster[3].monitor._readiness().reason
 
     cluster = run_cluster(scenario, 4, first=3, settings=Settings.lan())
 

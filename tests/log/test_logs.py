@@ -57,7 +57,7 @@ def test_all_nodes_are_queried_and_lines_are_sorted(tmp_path: Path) -> None:
                     return read(after=last).lines == []
 
                 eventually(has_read_all, "no line is new")  # The nodes log lines of their own.
-                with pytest.raises(ValueError, match="no node runs the service 'shpo'"):
+                with pytest.raises(ValueError, match="no instances of service 'shpo' are running"):
                     read(service="shpo")
                 with pytest.raises(ValueError, match="unknown level 'verbose'"):
                     read(level="verbose")

@@ -328,7 +328,7 @@ def test_every_node_reports_the_same_health() -> None:
             ("n3", "passing", ""),
         ]
         assert sum(calls.values()) == 30
-        with pytest.raises(ValueError, match="no node runs the service 'wrok'"):
+        with pytest.raises(ValueError, match="no instances of service 'wrok' are running"):
             await cluster[0].monitor.checks(service="wrok")
 
     run_cluster(scenario, 5, seed=5, services=lambda n: (*shop(n), *others(n)))

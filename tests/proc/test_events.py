@@ -82,7 +82,7 @@ def test_events_are_published_once_and_found(event: Run, single_node: Process) -
 
     for wrong, code, word in (
         ("publish order.* 1", 5, "wildcards"),
-        ("publish microos.node.died 1", 5, "is reserved for microos"),
+        ("publish microos.node.died 1", 5, "is reserved for internal use"),
         ("search --since yesterday", 2, "10m"),
         ("retention --size many", 2, "2GiB"),
         ("retention --quota sensor.*=1MB", 5, "wildcards"),

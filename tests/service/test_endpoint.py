@@ -262,7 +262,7 @@ def test_a_response_of_another_type_names_both_declarations() -> None:
 
 
 def test_a_result_that_cannot_be_encoded_is_rejected() -> None:
-    with pytest.raises(TypeError, match="does not fit into 64 bits"):
+    with pytest.raises(TypeError, match="out of the 64-bit range"):
         PLACE.result(Receipt("o1", 2**70))
 
 

@@ -191,7 +191,7 @@ def test_a_stopping_node_leaves_the_queues_of_locks() -> None:
     shop = Shop("trio")
 
     async def wait_in_vain() -> None:
-        with pytest.raises(NoQuorumError, match="the node is stopping"):
+        with pytest.raises(NoQuorumError, match="the node is shutting down"):
             await shop.hold_lock(OLD)
 
     async def scenario(cluster: Cluster) -> None:

@@ -218,7 +218,7 @@ def test_a_failed_nonblocking_attempt_submits_no_release() -> None:
             await cluster.sleep(1.0)
             before = cluster[0].statistics().raft_last_index
             for _ in range(10):
-                with suppress(LeaseLostError), pytest.raises(Exception, match="is taken"):
+                with suppress(LeaseLostError), pytest.raises(Exception, match="is already held"):
                     async with cluster[0].sync.lock("ledger", wait=0):
                         pass
             await cluster.sleep(1.0)

@@ -201,7 +201,7 @@ def test_outside_input_cannot_pass_a_field_off_as_unset() -> None:
         "name"
         in codec.decode(json.dumps(forged).encode(), "json", is_foreign=True).model_fields_set
     )
-    with pytest.raises(TypeError, match="extra fields must not start"):
+    with pytest.raises(TypeError, match="extra field names must not start"):
         codec.encode(OpenUser.model_validate(forged))
 
 
@@ -304,7 +304,9 @@ class Twin(BaseModel):
 def test_a_value_that_would_change_is_an_error(hint: Any, value: Any, path: str) -> None:
     codec = codec_of(hint, "test")
     for encode in (codec.encode, codec.encode_argument):
-        with pytest.raises(TypeError, match="would be read back differently") as caught:
+        with pytest.raises(
+            TypeError, match="does not survive a serialization round trip"
+        ) as caught:
             encode(value, "test")
         assert f"`{path}`" in str(caught.value)
         assert SECRET not in str(caught.value)
