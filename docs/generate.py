@@ -37,7 +37,7 @@ Settings are loaded from the following sources, with later sources taking preced
 2. **File**: `microos.toml` in the working directory, or the file given with `--settings FILE`.
 3. **Environment**: variables such as `MICROOS_BIND` and `MICROOS_RAFT__VOTERS`. A double underscore
    separates a section from its field, and commas separate list items.
-4. **Arguments**: options of `microos-node`, or arguments of `Settings.load()`.
+4. **Arguments**: `microos-node` options, or arguments to `Settings.load()`.
 
 Durations are in seconds, unless you add a unit as in `500ms`, `5m` or `1h`.
 
@@ -70,8 +70,9 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 ## Conventions
 
 - **Values** are JSON, so a string needs double quotes, as in `'"book"'`. With `--text`, values are
-  taken as plain strings instead.
-- **Durations** have a unit, as in `500ms`, `5m`, `1h30m` or `7d`. A plain number is in seconds.
+  treated as plain strings instead.
+- **Durations** accept a unit suffix, as in `500ms`, `5m`, `1h30m` or `7d`. The default unit is
+  seconds.
   `--since` and `--until` accept a relative duration, an ISO 8601 timestamp or a Unix time.
 - **Node and trace IDs** can be abbreviated to any unique prefix of at least four digits.
 - **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. In non-interactive
@@ -85,7 +86,7 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 | Exit code of `microos` | Meaning |
 |---|---|
 | 0 | Success. |
-| 1 | General error, including a key or other item that wasn't found. |
+| 1 | General error, such as a key or other resource that doesn't exist. |
 | 2 | Invalid usage or settings. |
 | 3 | Unavailable: nothing was changed, so it is safe to retry. |
 | 4 | Uncertain: the change may have been applied. |

@@ -122,22 +122,22 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """
 
     indirect_probes: _Count = 3
-    """The number of members asked to probe indirectly after a missed ack (k in the SWIM paper)."""
+    """The number of members asked to probe a node indirectly after a missed ack (k in SWIM)."""
 
     verifiers: _Count = 6
-    """The number of members that immediately probe a newly suspected member. The suspect's nearest
-    predecessors are chosen for this.
+    """The number of members that immediately probe a newly suspected member. The suspected member's
+    nearest predecessors are selected as verifiers.
     """
 
     suspicion_factor: _Factor = 4.0
-    """The suspicion multiplier, as memberlist calls it. The minimum suspicion timeout for n members
-    is `suspicion_factor` × max(1, log10 n) × T.
+    """The suspicion timeout multiplier (`SuspicionMult` in memberlist). The minimum suspicion
+    timeout for n members is `suspicion_factor` × max(1, log10 n) × T.
     """
 
     refused_wait: _Seconds = 0.2
-    """Seconds that a suspected member is given to refute the suspicion once other members have
-    confirmed that it refuses connections. The time is measured from the first refused connection;
-    when it runs out, the member is declared dead.
+    """The shortened suspicion timeout in seconds, which applies once other members have confirmed
+    that a suspected member is refusing connections. The member is declared dead unless it refutes
+    the suspicion within this time of the first refused connection.
     """
 
     retransmit_factor: _Number = 3
@@ -164,17 +164,17 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """Seconds between attempts to reach a dead member or an unresponsive seed."""
 
     reconnect_timeout: _Seconds = 86_400.0
-    """Seconds for which dead and departed members are retained in the member table."""
+    """The retention period in seconds for dead and departed members in the member table."""
 
     leave_timeout: _Delay = 1.0
-    """Seconds that a leaving node waits for other members to notice its departure."""
+    """Seconds that a leaving node waits for other members to detect its departure."""
 
     datagram_size: _DatagramSize = 1200
     """The maximum UDP payload in bytes. Every IPv6 path supports at least 1,232 bytes."""
 
 
 class RaftSettings(Section, frozen=True, kw_only=True):
-    """Consensus: the replicated Raft log that config, locks and the ring are built on.
+    """Consensus: the replicated Raft log that underlies config, locks and the ring.
 
     Example:
         >>> settings = microos.Settings.lan(raft={"voters": 3, "learners": 2})
@@ -201,11 +201,11 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
     """The maximum size in bytes of the leader's uncommitted entries. Once this limit is reached,
-    new commands wait, and fail with `OverloadedError` if their deadline passes.
+    new commands are queued, and fail with `OverloadedError` if their deadline expires.
     """
 
     apply_bytes_max: _Number = 1024 * 1024
-    """The maximum size in bytes of the committed entries that are queued for the state machines."""
+    """The maximum size in bytes of committed entries that are waiting to be applied."""
 
     snapshot_after_entries: _Number = 20_000
     """Take a snapshot after this many Raft log entries have been applied."""
@@ -219,14 +219,15 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     """
 
     voters: int = 0
-    """The number of voters: 1, 3 or 5. With 0, the cluster uses 3 voters once it has three nodes,
-    and 5 voters once it has five nodes.
+    """The number of voters: 1, 3 or 5. Set to 0 to choose automatically: 3 voters once the cluster
+    reaches three nodes, and 5 voters once it reaches five.
     """
 
     learners: _Number = 10
     """The number of nodes that replicate the Raft log without voting. Any additional nodes become
-    observers, which stream the state from a log replica, offer the same API, and are promoted when
-    a replica is lost. Fewer learners reduce the replication load on the leader.
+    observers, which stream the replicated state from a voter or learner, provide the same API, and
+    are promoted when a voter or learner is lost. Fewer learners reduce the replication load on the
+    leader.
     """
 
     observer: bool = False
@@ -245,7 +246,8 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     evidence: bool = True
     """Whether followers start an election immediately when there is evidence that the leader's
-    process has died: the connection to the leader broke and an attempt to reconnect was refused.
+    process has died, meaning that the connection to the leader was lost and a reconnection attempt
+    was refused.
     """
 
     @property
@@ -255,7 +257,7 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
 
 class ConfigSettings(Section, frozen=True, kw_only=True):
-    """Local configuration sources that this node layers with the cluster's config documents.
+    """Node-local configuration sources, which are merged with the cluster's config documents.
 
     Example:
         >>> settings = microos.Settings.lan(config={"files": ["defaults.toml"]})
@@ -270,17 +272,17 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
     """
 
     url: _Url = ""
-    """The URL of a JSON or TOML document that is structured like the `files`, and takes precedence
-    over them.
+    """The URL of a remote JSON or TOML config file. It uses the same structure as the local `files`
+    and takes precedence over them.
     """
 
     url_interval: _Seconds = 30.0
     """Seconds between polls of `url`."""
 
     values: _Assignments = None
-    """Assignments that override the cluster's values, such as `orders.limits.per_minute=100`. Each
-    value is parsed as the type passed to `config.value`; without a type, it is parsed as JSON or
-    else taken as a string. They are usually set with variables such as
+    """Local overrides for cluster config values, such as `orders.limits.per_minute=100`. Each
+    value is parsed as the type passed to `config.value`; without a type, it is parsed as JSON,
+    falling back to a plain string. Overrides are usually set with environment variables such as
     MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are redacted when settings are printed, but
     `microos config get` shows them.
     """
@@ -296,8 +298,8 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     """
 
     ttl: _Seconds = 15.0
-    """The default lock TTL: the number of seconds that a lock outlives an unresponsive holder. Must
-    be at least twice `raft.election_timeout_max`.
+    """The default lock TTL in seconds. A lock expires if its holder is unresponsive for this long.
+    Must be at least twice `raft.election_timeout_max`.
     """
 
     wait: _Wait = 15.0
@@ -306,8 +308,8 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     """
 
     command_ttl: _Seconds = 60.0
-    """The TTL in seconds of the session through which a node submits all commands other than lock
-    operations. Must be at least twice `raft.election_timeout_max`.
+    """The TTL in seconds of the node's command session, which is used for all Raft commands except
+    lock operations. Must be at least twice `raft.election_timeout_max`.
     """
 
 
@@ -358,9 +360,9 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     """The TTL in seconds of the access tokens that this node issues, up to one hour."""
 
     issuer: _Issuer = ""
-    """The public URL of the OAuth server, such as `https://login.example.com`, including the path
-    it is mounted at. It is required behind a proxy or load balancer, and must be the same on all
-    nodes and clients. If empty, it is derived from each request's URL.
+    """The public URL of the OAuth server, such as `https://login.example.com`, including its mount
+    path. This setting is required behind a proxy or load balancer, and must be the same on all
+    nodes and clients. If empty, the issuer is derived from each request's URL.
     """
 
 
@@ -374,8 +376,8 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """
 
     participate: bool = True
-    """Whether this node stores keys. If false, it can still access the keys stored on other
-    nodes.
+    """Whether this node stores keys. A non-participating node can still read and write keys stored
+    on other nodes.
     """
 
     weight: _Weight = 1
@@ -384,13 +386,13 @@ class RingSettings(Section, frozen=True, kw_only=True):
     zone: str = ""
     """This node's failure domain, such as a rack, host or availability zone. Voters and the
     replicas of each key are placed in different zones. A name like `eu/a` denotes a zone in the
-    region `eu`; replicas and voters are spread across regions first, and calls leave their region
-    only if it has no usable instance.
+    region `eu`; replicas and voters are spread across regions first, and calls are routed to
+    another region only if the local region has no available instance.
     """
 
     batch_window: _Seconds = 1.0
     """Seconds to wait for further membership changes, so that they are batched into one ring epoch.
-    Lower values react sooner but move keys more often.
+    Lower values start rebalancing sooner but move keys more often.
     """
 
     batch_window_max: _Seconds = 2.0
@@ -444,13 +446,13 @@ class KvSettings(Section, frozen=True, kw_only=True):
     """
 
     drop_grace: _Seconds = 10.0
-    """The minimum number of seconds that this node retains keys after it stops owning them. Must be
-    at least twice `timeout`. Tombstones may be dropped earlier if they use far more than their
-    share of memory.
+    """The minimum number of seconds that this node retains keys after they have been reassigned to
+    other nodes. Must be at least twice `timeout`. Tombstones may be dropped earlier if they use far
+    more than their memory budget.
     """
 
     tombstone_window: _Seconds = 3600.0
-    """Seconds for which the tombstone of a deleted or expired key is retained. The window is
+    """The retention period in seconds for the tombstones of deleted and expired keys. The window is
     shortened while tombstones use more than 5% of `memory`. Lower values save memory; higher values
     preserve older writes made at consistency level `one` on the minority side of a network
     partition.
@@ -476,13 +478,13 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     """
 
     idle: _Seconds = 300.0
-    """The idle timeout for streams, in seconds. A stream fails if its reader leaves items unread
-    for this long.
+    """The idle timeout for streams, in seconds. A stream fails if pending items aren't consumed
+    within this time.
     """
 
     remote_traceback: bool = False
-    """Whether callers receive the traceback of a failed handler. This is useful in development, but
-    reveals source code.
+    """Whether callers receive the traceback of a failed handler. This is useful during development,
+    but exposes source code.
     """
 
 
@@ -528,12 +530,12 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """Traces of requests that take at least this many seconds are stored regardless of sampling."""
 
     rate: _Count = 2
-    """The maximum number of traces that a node stores per second, after a burst of ten. Each trace
-    occupies about 2 KB. Use 0 to disable trace storage.
+    """The maximum number of traces that a node stores per second, after an initial burst of ten.
+    Each trace occupies about 2 KB. Use 0 to disable trace storage.
     """
 
     ttl: _Seconds = 3600.0
-    """Seconds for which a stored trace is retained."""
+    """The retention period for stored traces, in seconds."""
 
     zipkin: _Url = ""
     """The URL of a Zipkin server to export stored traces to, such as
@@ -542,7 +544,7 @@ class TraceSettings(Section, frozen=True, kw_only=True):
 
     otlp: _Url = ""
     """The URL of an OpenTelemetry collector to export stored traces to, such as
-    `http://127.0.0.1:4318/v1/traces`. Set it on all nodes. It requires the `otel` extra.
+    `http://127.0.0.1:4318/v1/traces`. Set it on all nodes. Requires the `otel` extra.
     """
 
 
@@ -563,23 +565,24 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     name: str = ""
-    """The node's human-readable name, which must be unique among live members. If empty, it is
-    `node-` followed by the first four digits of the node ID. Clients always append those digits,
-    because all of an application's workers share the same settings and would otherwise have the
-    same name.
+    """The node's human-readable name, which must be unique among live members. Defaults to `node-`
+    followed by the first four digits of the node ID. Client nodes always append those digits to the
+    configured name, because all of an application's workers share the same settings and would
+    otherwise have the same name.
     """
 
     bind: str = _DEFAULT_BIND
     """The IP address and port to listen on, for both TCP and UDP. Port 0 picks a free port."""
 
     advertise: str = ""
-    """The IP address and port at which other nodes reach this one, if that differs from `bind`, as
-    it does behind NAT or when binding 0.0.0.0. Port 0 means the port of `bind`.
+    """The IP address and port to advertise to other nodes. Set this if the node is reachable at a
+    different address than `bind`, for example behind NAT or when bound to 0.0.0.0. If the port is
+    0, the bound port is used.
     """
 
     seeds: tuple[str, ...] = ()
-    """The HOST:PORT addresses of a few nodes in the cluster. Use the same list on every node. If
-    the list is empty, the node bootstraps a new cluster.
+    """The HOST:PORT addresses of the seed nodes, which are contacted to join the cluster. Use the
+    same list on every node. If the list is empty, the node bootstraps a new cluster.
     """
 
     bootstrap: Literal["seeds", "solo", "join", "tokens"] = "seeds"
@@ -599,8 +602,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     join_token: _Secret = None
-    """A join token from `microos cluster token`, which takes the place of `seeds`, `cluster` and
-    `secret`. Restarting with the same `data_dir` doesn't consume the token again. The token is
+    """A join token from `microos cluster token`, which replaces the `seeds`, `cluster` and `secret`
+    settings. Restarting with the same `data_dir` doesn't consume the token again. The token is
     never printed.
     """
 
@@ -608,14 +611,14 @@ class Settings(Section, frozen=True, kw_only=True):
     """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
     mode for scripts, and for services that rely on dedicated nodes. Clients ignore `bootstrap`,
-    `data_dir` and the port of `bind`.
+    `data_dir` and the `bind` port.
     """
 
     data_dir: Path | None = None
-    """The directory for the node's identity, Raft log and snapshots. If it is not set, they are
-    kept in memory and the node joins as a new member after each restart. An application's workers
-    can share the directory; together they form one member with one vote, which uses `name` and the
-    port of `bind`.
+    """The directory for the node's identity, Raft log and snapshots. If unset, this state is kept
+    in memory and the node joins as a new member after each restart. An application's workers can
+    share the directory; together they form one member with one vote, which uses the configured
+    `name` and `bind` port.
     """
 
     leave_on_stop: bool = False

@@ -14,7 +14,7 @@ from microos.errors import RejectedError
 @click.option(
     "--no-secret",
     is_flag=True,
-    help="Create a public client, such as a web page, which has no secret.",
+    help="Create a public client, which has no secret, such as a browser app.",
 )
 def create_account(target: CommandTarget, user: bool, no_secret: bool, **account: Any) -> None:
     if user and no_secret:

@@ -66,7 +66,7 @@ def cli() -> None:
     """Inspect and administer a microos cluster through any of its nodes.
 
     Without a command, this runs `overview`. Global options can come before or after the command.
-    Durations have a unit, as in 500ms, 5m or 1h; a plain number is in seconds.
+    Durations accept a unit suffix, as in 500ms, 5m or 1h. The default unit is seconds.
 
     \b
     Examples:
@@ -135,7 +135,7 @@ def doctor(target: CommandTarget, level: str) -> int:
 def services(target: CommandTarget, service: str | None, history: bool) -> None:
     """List the services, or the instances of one service.
 
-    With SERVICE, the exit code is 1 if it has no instances.
+    If SERVICE is given and has no instances, the exit code is 1.
 
     Examples:
         microos services

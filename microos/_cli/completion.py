@@ -106,8 +106,8 @@ def leaders(client: ControlClient, _: dict[str, Any]) -> Iterable[str]:
 def completion(shell: str) -> None:
     """Print a shell completion script.
 
-    The script completes commands and options, as well as the names of services, config documents,
-    buckets and so on, which it fetches from a running node. In zsh, load it after compinit.
+    The script completes commands and options. It also queries a running node to complete the names
+    of services, config documents, buckets and other resources. In zsh, load it after compinit.
 
     \b
     Examples:

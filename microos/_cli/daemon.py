@@ -119,7 +119,7 @@ def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="microos-node",
         usage="%(prog)s [OPTIONS]\n       %(prog)s recover [OPTIONS]",
-        description="Run one node of a microos cluster until it is stopped.",
+        description="Run a microos cluster node until it is stopped.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -57,8 +57,8 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
 def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
     """Run a command as the leader of an election.
 
-    The command waits indefinitely to become the leader of the election NAME, and prints the reason
-    if it has to wait. Otherwise it behaves like `microos lock`. An election is independent of a
+    The command waits indefinitely to become the leader of the election NAME, and reports why it is
+    waiting. In all other respects it behaves like `microos lock`. An election is independent of a
     lock with the same name.
 
     Example:

@@ -25,18 +25,18 @@ def parse_share(text: str) -> tuple[str, float]:
 @custom("route")
 @click.argument("service", required=False, shell_complete=completion.services)
 @click.argument("shares", nargs=-1)
-@click.option("--clear", is_flag=True, help="Remove the traffic split of SERVICE.")
+@click.option("--clear", is_flag=True, help="Remove the traffic split for SERVICE.")
 def route(target: CommandTarget, service: str | None, shares: Sequence[str], clear: bool) -> None:
     """Show or set traffic splits, such as for a canary release.
 
-    Each of SHARES is VERSION=SHARE% or LABEL=VALUE=SHARE%, and routes that percentage of SERVICE's
-    traffic to the matching instances. All other instances receive the remaining traffic. If several
-    shares match an instance, the lowest applies. A share automatically drops to 0% if its error
-    rate is significantly higher than that of the other instances. Without SHARES, the command lists
-    the current splits.
+    Each share has the form VERSION=SHARE% or LABEL=VALUE=SHARE%, and routes that percentage of
+    SERVICE's traffic to the matching instances. All other instances receive the remaining traffic.
+    If several shares match an instance, the lowest applies. A share is automatically reduced to 0%
+    if its instances have a significantly higher error rate than the others. Without SHARES, the
+    command lists the current splits.
 
-    SERVICE@KEY=VALUE defines a split for only the calls that carry this metadata, which takes
-    precedence over the split for SERVICE.
+    SERVICE@KEY=VALUE defines a split that applies only to calls with that metadata. It takes
+    precedence over the service-wide split.
 
     `microos route explain SERVICE.FUNCTION` lists the instances in the router's order of
     preference, and explains the ranking.

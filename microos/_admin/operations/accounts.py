@@ -112,7 +112,7 @@ async def create(
 
     Args:
         scopes: A scope that the account's tokens may carry; `admin` grants access to all commands.
-        user: Create an account for a person, who logs in with a password.
+        user: Create a user account with password login.
         redirects: An allowed OAuth redirect URI for logins through this application.
         metadata: Metadata to include in the account's tokens.
 
@@ -207,9 +207,9 @@ async def recover(
 ) -> AccountSecret:
     """Regain admin access with the cluster secret.
 
-    Use this if the secrets of all administrators are lost. The command grants the `admin` scope to
-    the account NAME, resets its secret and prints the new one. The account is created if it doesn't
-    exist. No token is required.
+    Use this command if all administrator credentials have been lost. The command grants the `admin`
+    scope to the account NAME, resets its secret and prints the new one. The account is created if
+    it doesn't exist. No token is required.
 
     Example:
         microos account recover ann --secret-file secret
@@ -230,7 +230,7 @@ async def issue(
 ) -> TokenIssued:
     """Log in to an account and print an access token.
 
-    The command prompts for the secret of ACCOUNT, or reads it from standard input.
+    The command prompts for the account's secret, or reads it from standard input.
 
     Args:
         scopes: Restrict the token to this scope. Default: all of the account's scopes.
@@ -276,7 +276,7 @@ async def show(node: Node, *, token: TokenText) -> TokenClaims:
     show="token revoked",
 )
 async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledged:
-    """Revoke a token and the login that it belongs to.
+    """Revoke a token and its login session.
 
     The command prompts for an access token or a refresh token, or reads it from standard input. All
     nodes reject the token within about a second. To revoke all of an account's tokens, disable the
@@ -291,7 +291,7 @@ async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledge
 
 @operation("token.rotate", scope=ADMIN, show="signing key rotated")
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
-    """Rotate the key that signs tokens.
+    """Rotate the token signing key.
 
     Existing tokens remain valid until they expire. The key is also rotated automatically every 30
     days.

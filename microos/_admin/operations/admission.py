@@ -48,8 +48,8 @@ class BackupSecret(Struct):
 async def list_machines(node: Node) -> list[AdmittedMachine]:
     """List the admitted and revoked machines.
 
-    SERVICES lists the services that a machine may register. UNTIL is the expiry time of its current
-    certificate. For a revoked machine, UNTIL is the time of revocation.
+    SERVICES lists the services that a machine may register. UNTIL is the expiry time of the
+    machine's current certificate. For a revoked machine, UNTIL is the time of revocation.
     """
     return list(node.auth.cluster.machines())
 
@@ -94,9 +94,9 @@ async def create_token(
 async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRevoked:
     """Permanently revoke a machine's access to the cluster.
 
-    MEMBER is a node's name or ID. The machine can't rejoin, even with its data directory. All
-    members disconnect from it within two seconds and rotate the key that it had access to. Unused
-    join tokens are invalidated too, because the machine may have created them.
+    MEMBER is a node's name or ID. The machine can't rejoin, even if it still has its data
+    directory. All members disconnect from it within two seconds and rotate the cluster keys.
+    Unused join tokens are invalidated too, because the machine may have created them.
 
     Example:
         microos cluster revoke node-3f2a

@@ -65,8 +65,8 @@ async def restore(
     changes made while the command runs. Locks and in-memory buckets are unaffected, and fencing
     tokens continue to increase monotonically.
 
-    If all machines were lost, first start a new cluster with the same secret and label, then
-    restore the backup into it.
+    If all machines were lost, first start a new cluster with the same cluster secret and label,
+    then restore the backup into it.
 
     Example:
         microos restore /backups/monday

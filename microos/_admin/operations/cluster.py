@@ -66,9 +66,9 @@ class ConsoleAccess(Struct):
 async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
     """List the cluster's members and their states.
 
-    The list reflects the view of the node that you connect to. SECONDS is the time since a member's
-    state last changed, and LAST_SEEN is the number of seconds since it was last heard from. A node
-    that restarted without its data directory is listed only once.
+    The list reflects the connected node's view of the cluster. SECONDS is the time since a member's
+    state last changed, and LAST_SEEN is the number of seconds since the last contact with that
+    member. A node that restarted without its data directory is listed only once.
 
     Args:
         all: Include nodes that have been replaced by a newer node with the same name.
@@ -115,8 +115,8 @@ async def status(node: Node) -> NodeStatus:
     unfinished data transfer.
 
     `voters_may_fail` is the number of additional voters that can fail before the cluster loses its
-    quorum, which stops config changes and locks. `calls` and the endpoint table count this node's
-    outgoing calls.
+    quorum and can no longer change config or grant locks. `calls` and the endpoint table count this
+    node's outgoing calls.
 
     Example:
         microos status --node 127.0.0.1:7947
@@ -192,8 +192,8 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     """Decommission a node, removing it from the cluster.
 
     The node hands over its data and steps down as a voter, and then its `microos-node` process
-    exits. Use this to scale in, one node at a time. To restart a node, send it SIGTERM instead, so
-    that it remains a voter until `raft.dead_after` has elapsed.
+    exits. Use this to scale in, one node at a time. To stop a node temporarily, send it SIGTERM
+    instead, so that it remains a voter until `raft.dead_after` has elapsed.
 
     The command waits for as long as the handover takes, and fails if the handover is incomplete.
     The request is rejected if removing the node would break the quorum, or if the KV store is

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 GROUPS["config"] = """Read, change and watch the cluster-wide configuration.
 
-    A PATH names a document or one of its fields, such as orders.limits.per_minute.
+    PATH is the dotted path of a document or a field, such as orders.limits.per_minute.
     """
 
 
@@ -103,9 +103,9 @@ async def get(
 ) -> ConfigState:
     """Print a config value as JSON.
 
-    This is the effective value on the node, merged from all of its sources (see `microos config
-    sources`). With --json, the output includes the version and the revision. The exit code is 1 if
-    PATH doesn't exist.
+    The command prints the node's effective value, merged from all config sources (see `microos
+    config sources`). With --json, the output includes the version and the revision. The exit code
+    is 1 if PATH doesn't exist.
 
     Args:
         latest: Perform a linearizable read, which requires a quorum.
@@ -185,16 +185,16 @@ async def set_value(
 ) -> ConfigWritten:
     """Set a config value.
 
-    VALUE is JSON, so a string needs double quotes or --text. Pass `-` to read it from standard
-    input. Always use standard input for secrets, because other users of the machine can see
-    command-line arguments.
+    VALUE is JSON, so enclose strings in double quotes or pass --text. Pass `-` to read it from
+    standard input. Always use standard input for secrets, because other users of the machine can
+    see command-line arguments.
 
     The value is first validated against the types that running services have declared for it. If
-    any of them would reject it, nothing is changed unless you pass --force. Nodes that don't
-    respond are skipped with a warning.
+    validation fails for any service, the value isn't stored unless you pass --force. Unresponsive
+    nodes are skipped with a warning.
 
     Args:
-        if_version: Write only if the document has this version; 0 means that it must not exist.
+        if_version: Write only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
         secret: Encrypt the value with the cluster secret.
         dry_run: Validate the value without storing it.
@@ -260,7 +260,7 @@ async def delete(
     Deleting a PATH that doesn't exist isn't an error.
 
     Args:
-        if_version: Delete only if the document has this version; 0 means that it must not exist.
+        if_version: Delete only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
     """
     version = await node.config.delete(path, if_version=if_version, reason=reason, timeout=timeout)
@@ -348,7 +348,7 @@ async def rollback(
     The rollback is recorded as a new version.
 
     Args:
-        if_version: Write only if the document has this version; 0 means that it must not exist.
+        if_version: Write only if the document is at this version; 0 means that it must not exist.
         reason: A description of the change, which is recorded in the history.
         namespace: The document's namespace. Use `microos` for the built-in documents `routes` and
             `log-levels`.
@@ -416,6 +416,7 @@ async def sources(
 ) -> list[ConfigSource]:
     """List the sources of the node's configuration.
 
-    With PATH, show the value that each source provides for it. Later sources override earlier ones.
+    With PATH, show the value that each source provides for that path. Later sources override
+    earlier ones.
     """
     return list(node.config.sources(path))

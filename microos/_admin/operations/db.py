@@ -127,8 +127,8 @@ async def search(
 ) -> AsyncIterator[Record[Any]]:
     """Print the records that match all conditions.
 
-    A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. A string that looks like
-    a number needs double quotes.
+    A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. Enclose numeric strings
+    in double quotes.
 
     Args:
         order_by: Sort by this field. Default: the record ID.
@@ -191,7 +191,7 @@ async def put(
 
     Args:
         ttl: Delete the record after this duration. Default: never.
-        if_version: Write only if the record has this version; 0 means that it must not exist.
+        if_version: Write only if the record is at this version; 0 means that it must not exist.
 
     Example:
         microos db put shop orders o-1 '{"customer": "ann", "total": 12}'
@@ -222,7 +222,7 @@ async def delete(
     Deleting a record that doesn't exist isn't an error.
 
     Args:
-        if_version: Delete only if the record has this version; 0 means that it must not exist.
+        if_version: Delete only if the record is at this version; 0 means that it must not exist.
     """
     await node.db.table(table, database=database).delete(id, if_version=if_version, timeout=timeout)
     return RecordDeleted(id)

@@ -102,8 +102,8 @@ class RetentionPolicy(Struct):
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
     """Publish a transient message to a topic.
 
-    MESSAGE is JSON. It is delivered to the topic's current subscribers, and the command prints how
-    many there are. To store a message durably, use `microos event publish`.
+    MESSAGE is JSON. It is delivered to the topic's current subscribers, and the command prints the
+    number of subscribers. To store a message durably, use `microos event publish`.
 
     Examples:
         microos publish order.placed '{"id": "o-1", "total": 995}'
@@ -146,7 +146,7 @@ async def publish(
 ) -> EventPublished:
     """Publish a durable event and print its ID.
 
-    VALUE is JSON, so a string needs double quotes or --text.
+    VALUE is JSON, so enclose strings in double quotes or pass --text.
 
     Args:
         key: The partition key. Events with the same key are handled in order.
@@ -264,7 +264,7 @@ async def search(
 async def chain(
     node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: AdminCaller
 ) -> AsyncIterator[Event[Any]]:
-    """Print all events with a key, across topics, oldest first.
+    """Print all events for a key, across topics, oldest first.
 
     Example:
         microos event chain o-1
@@ -321,7 +321,7 @@ async def delete_group(
     """Delete a consumer group that has no consumers.
 
     The group's offsets are deleted too. If a consumer joins GROUP later, the group is recreated and
-    by default handles all retained events again.
+    by default starts from the oldest retained event.
 
     Example:
         microos event delete-group mailer

@@ -90,7 +90,7 @@ async def scan(
 ) -> AsyncIterator[KeyValue]:
     """Print the keys and values in a bucket, sorted by key.
 
-    With PREFIX, only the keys that start with it are printed.
+    If PREFIX is given, only keys with that prefix are printed.
 
     Examples:
         microos kv scan carts
@@ -118,8 +118,8 @@ async def get(
     """Print the value of a key as JSON.
 
     The exit code is 1 if the key doesn't exist. With --json, the output includes the remaining TTL
-    in seconds and the version, which is a string because it has 128 bits. A missing key has version
-    "0".
+    in seconds and the version, which is encoded as a string because it is a 128-bit integer. The
+    version of a missing key is "0".
 
     Args:
         one: Use consistency level ONE, which is faster than a quorum read but may return a stale
@@ -137,9 +137,9 @@ async def get(
 async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeyState]:
     """Print the value of a key each time it changes.
 
-    The command prints the current value first, or `null` if there is none, and runs until it is
-    interrupted. If the value changes quickly, intermediate values may be skipped, but the latest
-    one is always printed.
+    The command prints the current value first, or `null` if the key doesn't exist, and runs until
+    it is interrupted. If the value changes quickly, intermediate values may be skipped, but the
+    latest one is always printed.
     """
     async for item in node.kv.existing_bucket(bucket).watch(key):
         yield _state(bucket, key, item)
@@ -166,12 +166,12 @@ async def put(
 ) -> KeyWritten:
     """Set the value of a key.
 
-    VALUE is JSON, so a string needs double quotes or --text.
+    VALUE is JSON, so enclose strings in double quotes or pass --text.
 
     Args:
         ttl: Delete the key after this duration. Default: never.
         if_absent: Write only if the key doesn't exist.
-        if_version: Write only if the key has this version; 0 means that it must not exist.
+        if_version: Write only if the key is at this version; 0 means that it must not exist.
         one: Use consistency level ONE, which waits for a single replica instead of a quorum.
 
     Examples:
@@ -237,7 +237,7 @@ async def delete(
     Deleting a key that doesn't exist isn't an error.
 
     Args:
-        if_version: Delete only if the key has this version; 0 means that it must not exist.
+        if_version: Delete only if the key is at this version; 0 means that it must not exist.
         one: Use consistency level ONE, which waits for a single replica instead of a quorum.
     """
     version = await node.kv.existing_bucket(bucket).delete(

@@ -80,8 +80,8 @@ async def hold(
 async def owners(node: Node, name: LockName = "") -> list[LockOwner]:
     """List the held locks and their waiters.
 
-    With NAME, show only that lock, and exit with 1 if it isn't held. Elected leaders are listed
-    too, in the namespace `microos.leader`.
+    With NAME, show only that lock, and exit with code 1 if it isn't held. Elected leaders are
+    listed too, in the namespace `microos.leader`.
 
     Examples:
         microos locks

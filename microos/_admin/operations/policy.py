@@ -40,8 +40,9 @@ GROUPS["policy"] = """Manage the authorization policy.
         event.read/order.*      messages and events; also event.write
         db.read/shop.orders     a database table; also db.write
 
-    The matching rule with the highest priority applies, and a deny rule wins a tie. Once any rule
-    covers an operation such as kv.write, that operation is denied unless a rule allows it.
+    The matching rule with the highest priority applies, and deny rules take precedence over allow
+    rules of equal priority. Once any rule covers an operation such as kv.write, that operation is
+    denied unless a rule allows it.
     """
 
 Source = Annotated[str, CliSyntax(metavar="SERVICE")]
@@ -226,9 +227,9 @@ async def explain(
     """Explain whether the policy allows a request, and why.
 
     Args:
-        account: The account that makes the request. Default: an unauthenticated caller.
-        source: The service that the request comes from.
-        scope: The scope that the endpoint requires.
+        account: The calling account. Default: an unauthenticated caller.
+        source: The calling service.
+        scope: The scope required by the endpoint.
 
     Examples:
         microos policy explain orders.create --account ann --source web

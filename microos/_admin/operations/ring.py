@@ -140,7 +140,7 @@ async def force_remove(node: Node, member: MemberName, *, timeout: float) -> Own
 
     Dead nodes are normally replaced automatically after `ring.replace_after`. You need this command
     only if so many nodes have failed at the same time that some keys have lost a majority of their
-    replicas. The ring then continues without the data that only those nodes held.
+    replicas. Any data that was stored only on the removed nodes is lost.
 
     Example:
         microos ring force-remove n3

@@ -177,7 +177,7 @@ def _show_health(report: Any, _: Arguments) -> Output:
 async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
     """Show the health of services and their failing checks.
 
-    The table shows how many instances of each service are in each health state. With SERVICE, only
+    The table counts each service's instances by health state. With SERVICE, only
     that service is shown. With --json, the output includes the passing checks too.
 
     Examples:
@@ -204,8 +204,8 @@ async def call(
 ) -> AsyncIterator[Json]:
     """Call an endpoint and print its result as JSON.
 
-    Each ARGUMENT is JSON, so a string needs double quotes or --text. Put -- before arguments that
-    start with a minus sign. Bytes in the result are base64-encoded.
+    Each ARGUMENT is JSON, so enclose strings in double quotes or pass --text. Put -- before
+    arguments that start with a minus sign. Bytes in the result are base64-encoded.
 
     A streaming endpoint prints one line per item until the stream ends or you interrupt it, and
     --timeout doesn't apply.
@@ -214,9 +214,9 @@ async def call(
         idempotent: Declare the call idempotent, so that it is retried even if it may already have
             run.
         on: Send the call to the instance on the node with this name or ID.
-        version: Call only instances with this version.
+        version: Call only instances that run this version.
         labels: Call only instances with this label.
-        fallback: With `any`, call another instance if none of the selected ones is available.
+        fallback: Set to `any` to fall back to other instances if no matching instance is available.
 
     Examples:
         microos call stock.left '"book"'

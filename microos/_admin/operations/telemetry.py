@@ -83,11 +83,12 @@ async def logs(
 ) -> LogQueryResult:
     """Print or follow the logs of all nodes.
 
-    Each process buffers its most recent log lines in memory, and this command merges them by time.
-    An application's own lines are included only if it has called `microos.log.setup()`.
+    Each process buffers its most recent log lines in memory, and this command merges them by
+    timestamp. Application logs are included only if the application has called
+    `microos.log.setup()`.
 
     Args:
-        service: Show only lines from nodes that run this service.
+        service: Show only lines from nodes that host this service.
         level: The minimum level to show.
         text: Show only lines that contain this string.
         trace: Show only lines logged within this trace. A unique prefix of the ID is enough.
@@ -304,8 +305,8 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
 async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
     """Show the spans of one trace, across all nodes.
 
-    You can find trace IDs in `microos traces`, in log lines and in the console. A unique prefix of
-    at least four digits is enough. The exit code is 1 if the trace isn't found.
+    You can find trace IDs in `microos traces`, in log lines and in the console. You can abbreviate
+    the ID to a unique prefix of at least four digits. The exit code is 1 if the trace isn't found.
 
     Example:
         microos trace 4bf92f35
