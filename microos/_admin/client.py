@@ -167,7 +167,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             except UnavailableError as error:
                 if operation in operations() and operations()[operation].is_mutation:
                     raise UncertainError(
-                        f"{error}; the change may have been applied, so check before retrying",
+                        f"{error}; the change may have been applied, so verify the current state "
+                        "before retrying",
                         reason=error.reason,
                     ) from error
                 raise
@@ -305,8 +306,8 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
         return socket.create_connection((parsed.host, parsed.port), timeout)
     except OSError as error:
         raise UnavailableError(
-            f"cannot connect to a node at {address}: {error.strerror or error}; start one with "
-            "microos-node, or choose another with --node HOST:PORT"
+            f"cannot connect to a node at {address}: {error.strerror or error}; start a node with "
+            "microos-node, or specify a different address with --node HOST:PORT"
         ) from error
 
 
@@ -319,8 +320,9 @@ def _connect_locally(path: Path, timeout: float) -> socket.socket:
     except OSError as error:
         connected.close()
         raise UnavailableError(
-            f"cannot connect to a node at {path}: {error.strerror or error}; only the user who "
-            "runs the node can use its socket, so other users need --node HOST:PORT"
+            f"cannot connect to a node at {path}: {error.strerror or error}; the socket is "
+            "accessible only to the user running the node, so other users must specify --node "
+            "HOST:PORT"
         ) from error
 
 
@@ -335,14 +337,16 @@ def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) ->
         return TlsSocket(plain, cluster=cluster, secret=secret)
     except DecryptionError as error:
         raise UnauthorizedError(
-            f"the node at {address} does not belong to cluster {cluster!r} or has a different "
-            "secret; pass its label with --cluster LABEL, or its secret with --secret-file FILE",
+            f"the node at {address} does not belong to cluster {cluster!r} or uses a different "
+            "secret; specify the cluster label with --cluster LABEL or the cluster secret with "
+            "--secret-file FILE",
             reason="unauthenticated",
         ) from error
     except OSError as error:
         raise UnavailableError(
             f"the node at {address} closed the connection during the TLS handshake "
-            f"({error.strerror or error}); retry, or omit the secret if the node doesn't have one"
+            f"({error.strerror or error}); retry, or omit the secret if the node is not "
+            "configured with one"
         ) from error
     except ValueError as error:
         raise SettingsError([f"secret: {error}"]) from error
@@ -356,15 +360,14 @@ def _rejection_error(address: str, body: bytes) -> MicroosError:
         reason = "unreadable"
     if reason == "cluster":
         return RejectedError(
-            f"the node at {address} belongs to a cluster with a different label; pass its label "
-            "with --cluster LABEL",
+            f"the node at {address} belongs to a cluster with a different label; specify the "
+            "correct label with --cluster LABEL",
             reason="cluster",
         )
     if reason == "plain":
         return UnauthorizedError(
-            f"the node at {address} requires the cluster secret; "
-            "pass --secret-file FILE or set MICROOS_SECRET, or run the command without --node as "
-            "the user who runs the node",
+            f"the node at {address} requires the cluster secret; pass --secret-file FILE or set "
+            "MICROOS_SECRET, or run the command without --node as the user running the node",
             reason="unauthenticated",
         )
     return UnavailableError(

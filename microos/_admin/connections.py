@@ -43,8 +43,8 @@ class ControlConnections:
             self._rejected += 1
             await connection.reject(
                 OverloadedError(
-                    f"node {self._node.name!r} already has {limits.CONTROL_CLIENTS} control "
-                    "connections; try another node"
+                    f"node {self._node.name!r} has reached its limit of {limits.CONTROL_CLIENTS} "
+                    "control connections; try another node"
                 )
             )
             return

@@ -231,8 +231,8 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         )
     elif len(own.voters) > 2 and not own.voters_may_fail:
         yield _critical(
-            f"one more failure among the voters {_format_names(own.voters)} would stop config "
-            "changes, locks and events"
+            f"one more failure among the voters {_format_names(own.voters)} would make config "
+            "changes, locks and events unavailable"
             + (f", because {_format_names(down)} cannot be reached" if down else ""),
             f"{advice}, and don't stop any other voter",
         )
@@ -247,12 +247,13 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
         if node.state == "dead" and node.owns_keys:
             yield _critical(
-                f"{node.name} is dead and still owns replicas",
-                f"restart it or, if it is lost, run `microos ring force-remove {node.name}`",
+                f"{node.name} is dead but still owns replicas",
+                "restart it or, if it is permanently lost, run "
+                f"`microos ring force-remove {node.name}`",
             )
         elif node.state == "dead" and node.name in group:
             yield _critical(
-                f"{node.name} is dead and is still in the Raft group",
+                f"{node.name} is dead but is still a member of the Raft group",
                 "restart it, or wait for an observer to replace it (`raft.dead_after`)"
                 if has_observers
                 else f"restart it, or start a new node to replace it: {snapshot.join_command}",
@@ -264,8 +265,8 @@ def _check_replication(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         yield _critical(
             "automatic replacement is paused, because too many replica owners failed at the same "
             "time",
-            "restart the dead nodes, or run `microos ring force-remove NAME` for each one that "
-            "is lost",
+            "restart the dead nodes, or run `microos ring force-remove NAME` for each permanently "
+            "lost node",
         )
     elif snapshot.under_replicated:
         yield _critical(
@@ -298,7 +299,7 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         yield _warning(
             f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all "
             f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped",
-            "rewrite the missing keys; to prevent this, keep important data in a bucket with "
+            "rewrite the missing keys; to prevent this, store important data in a bucket with "
             "`durable=True`, and restart nodes one at a time, waiting until each is ready",
         )
 
@@ -365,8 +366,8 @@ def _check_restarts(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         if count >= RESTART_THRESHOLD and count > 2 * running.get(service, 0):
             yield _warning(
                 f"{service} has started {count} times in the last {RECENT_WINDOW / 60:.0f} minutes",
-                f"find out why its processes exit; `microos services {service} --history` lists "
-                "the recent restarts",
+                "investigate why its processes are exiting; "
+                f"`microos services {service} --history` lists the recent restarts",
             )
 
 
@@ -382,7 +383,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
     if snapshot.own.leader and len(snapshot.own.voters) < 3:
         yield _warning(
-            "a single failure would stop config changes and locks: only "
+            "a single failure would make config changes and locks unavailable: only "
             f"{_format_names(snapshot.own.voters)} can vote",
             f"start nodes until there are three voters: {snapshot.join_command}",
         )
@@ -405,8 +406,8 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         for place, count in Counter(filter(None, places)).most_common(1):
             if len(voters) > 2 and 2 * count > len(voters):
                 yield _warning(
-                    f"{kind} {place} has {count} of {len(voters)} voters, so losing it would stop "
-                    "config changes, locks and events",
+                    f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make "
+                    "config changes, locks and events unavailable",
                     f"start nodes in at least three {kind}s; a single small node in the third "
                     f"{kind} is enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
                 )
@@ -416,7 +417,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
 def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.own.other_clusters:
         yield _warning(
-            f"{node} has the same label and secret, but belongs to another cluster",
+            f"{node} uses the same cluster label and secret but belongs to a different cluster",
             "choose one cluster to keep; stop the other cluster's nodes, empty their data "
             f"directories, and start them with `microos-node --join {snapshot.own.address}`",
         )
@@ -429,8 +430,8 @@ def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         if abs(ahead - median) > CLOCK_SKEW_MAX:
             direction = "ahead of" if ahead > median else "behind"
             yield _warning(
-                f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the others",
-                f"enable NTP: run `timedatectl set-ntp true` on the machine that runs {name}",
+                f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the other nodes",
+                f"enable NTP: run `timedatectl set-ntp true` on the host running {name}",
             )
 
 
@@ -466,7 +467,7 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         )
     elif len(versions) > 1:
         yield _warning(
-            f"nodes run different versions of microos: {_format_names(sorted(versions))}",
+            f"nodes are running different versions of microos: {_format_names(sorted(versions))}",
             "upgrade all nodes to the latest version, one at a time",
         )
 
@@ -485,19 +486,19 @@ def _check_consumer_groups(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]
     if snapshot.events_error and snapshot.own.ready:
         yield _warning(
             f"durable events cannot be read: {snapshot.events_error}",
-            "check the server that the `event.backend` setting points to",
+            "check the server configured in the `event.backend` setting",
         )
     for group in snapshot.groups:
         if group.lag and not group.consumers:
             yield _warning(
                 f"consumer group {group.name} has no consumers and a lag of "
                 f"{_pluralize(group.lag, 'event')}",
-                f"start its service, or run `microos event delete-group {group.name}`",
+                f"start the consuming service, or run `microos event delete-group {group.name}`",
             )
         elif group.lag > LAG_THRESHOLD:
             yield _warning(
                 f"consumer group {group.name} has a lag of {group.lag} events",
-                "start more instances of its service",
+                "start more instances of the consuming service",
             )
         if group.failing:
             yield _warning(

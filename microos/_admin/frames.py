@@ -73,8 +73,9 @@ def encode_body(value: Any, what: str) -> bytes:
         ) from error
     if len(body) > limits.CONTROL_BODY_MAX:
         raise LimitError(
-            f"the {what} is {len(body)} bytes long, over the limit of {limits.CONTROL_BODY_MAX}; "
-            "transfer the data in smaller parts, or use the Python API"
+            f"the {what} is {len(body)} bytes long, which exceeds the limit of "
+            f"{limits.CONTROL_BODY_MAX}; transfer the data in smaller chunks, or use the Python "
+            "API"
         )
     return body
 
@@ -126,6 +127,6 @@ class MessageAssembler:
                     yield replace(head, size=0, body=bytes(self._body))
             case frame:
                 raise RemoteProtocolError(
-                    f"expected the next part of a message of at most {limits.CONTROL_BODY_MAX} "
-                    f"bytes, got a frame of type {type(frame).__name__}"
+                    "expected a continuation frame for a message of at most "
+                    f"{limits.CONTROL_BODY_MAX} bytes, got a frame of type {type(frame).__name__}"
                 )

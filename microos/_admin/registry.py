@@ -290,7 +290,9 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
 
     def register(function: Function) -> Function:
         if name in _operations:
-            raise ValueError(f"the admin operation {name!r} is declared twice; rename one of them")
+            raise ValueError(
+                f"the admin operation {name!r} is declared twice; operation names must be unique"
+            )
         _operations[name] = AdminOperation(function, name, scope, **{"resource": name, **options})
         return function
 

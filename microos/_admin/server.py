@@ -138,16 +138,17 @@ class ControlConnection:
     def _admit(self, call: CallFrame) -> _RunningRequest:
         if len(self._running) >= REQUESTS_MAX:
             raise OverloadedError(
-                f"{REQUESTS_MAX} requests are already running on this connection; wait for one to "
-                "finish"
+                f"this connection has reached its limit of {REQUESTS_MAX} concurrent requests; "
+                "wait for a request to complete"
             )
         if call.id in self._running:
-            raise RejectedError(f"request ID {call.id} is still in use; choose another")
+            raise RejectedError(f"request ID {call.id} is already in use on this connection")
         operation = operations().get(call.endpoint)
         if operation is None:
             raise RejectedError(
-                f"node {self._node.name!r} has no operation {call.endpoint!r} and may be older "
-                f"than this CLI; it supports {', '.join(sorted(operations()))}",
+                f"node {self._node.name!r} does not support the operation {call.endpoint!r} and "
+                "may be running an older version than this CLI; supported operations: "
+                f"{', '.join(sorted(operations()))}",
                 reason="unknown_endpoint",
             )
 
@@ -209,4 +210,4 @@ def _encode(operation: AdminOperation, result: Any) -> bytes:
     try:
         return encode_body(result if operation.binary else to_jsonable(result), "response")
     except (TypeError, RecursionError) as error:
-        raise RejectedError(f"{operation.name}: the result can't be sent: {error}") from error
+        raise RejectedError(f"{operation.name}: cannot send the result: {error}") from error

@@ -60,8 +60,8 @@ def _check_denials(target: CommandTarget) -> None:
     """Ask for confirmation if enforcing the policy may deny requests that applications need."""
     if target.call("policy.list")["mode"] == "off":
         confirm(
-            "the policy is off, so it is unknown which requests it would deny; run `microos policy "
-            "mode permissive` first to find out"
+            "the policy is off, so no denials have been recorded; run "
+            "`microos policy mode permissive` first to preview which requests would be denied"
         )
         return
     report = target.call("policy.denials")
@@ -72,4 +72,4 @@ def _check_denials(target: CommandTarget) -> None:
         missing = (
             f", and {', '.join(report['missing'])} did not respond" if report["missing"] else ""
         )
-        confirm(f"the policy would have denied {len(denials)} kinds of request{missing}")
+        confirm(f"the policy would have denied {len(denials)} types of request{missing}")

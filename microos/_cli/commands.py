@@ -112,7 +112,8 @@ def leave(target: CommandTarget) -> None:
             left = next(client.stream("leave"))
         except UnavailableError as error:
             raise UncertainError(
-                f"{error}; the node may have left, so check with `microos members` on another node",
+                f"{error}; the node may have left, so run `microos members` against another node "
+                "to confirm",
                 reason=error.reason,
             ) from error
     target.render("leave", left)

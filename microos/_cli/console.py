@@ -58,8 +58,8 @@ def loopback_url(address: str) -> str:
     """
     if not address:
         raise RejectedError(
-            "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or pass the --url "
-            "at which your application serves microos.http"
+            "the node doesn't serve HTTP; start it with --http 127.0.0.1:7980, or use --url to "
+            "specify where your application serves microos.http"
         )
     host, port = parse_address(address).host, parse_address(address).port
     local = str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port))

@@ -257,7 +257,7 @@ def word_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
 
 def nonempty(word: str) -> str:
     if not word:
-        raise ValueError("expected at least one character, got an empty string")
+        raise ValueError("the value must not be empty")
     return word
 
 
@@ -288,6 +288,6 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         else:
             excerpt, quoted = value, shlex.quote(json.dumps(value, ensure_ascii=False))
         raise click.UsageError(
-            f"{name} is not JSON: {excerpt} ({error}). To pass a string, write {quoted} or add "
-            "--text."
+            f"{name} is not valid JSON: {excerpt} ({error}). To pass a string, write {quoted} or "
+            "add --text."
         ) from error

@@ -115,7 +115,7 @@ def hold(
             if as_json:
                 click.echo(json_text(grant), err=True)
             return _run(command, {"MICROOS_FENCING_TOKEN": str(grant["token"])}, stream)
-    raise MicroosError(f"lock {name!r} was not granted: the node ended the request; try again")
+    raise MicroosError(f"lock {name!r} was not granted: the node closed the stream; try again")
 
 
 def _run(command: Sequence[str], variables: dict[str, str], stream: ControlStream) -> int:

@@ -38,8 +38,8 @@ def _split_node_option(context: click.Context, _: click.Parameter, values: tuple
         if not is_address:
             if (other := context.meta.get(NODE_FILTER, value)) != value:
                 raise click.BadParameter(
-                    f"expected one node to filter by, got {other!r} and {value!r}; use --service "
-                    "to select several"
+                    f"only one node filter is allowed, got {other!r} and {value!r}; use --service "
+                    "to select multiple nodes"
                 )
             context.meta[NODE_FILTER] = value
     return address_type(address)

@@ -101,7 +101,10 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
     yield f"cluster {report.cluster}, epoch {report.epoch}, voters {', '.join(report.voters)}"
     yield f"This node's log ends at term {report.term}, index {report.index}."
     if report.unconfirmed:
-        yield f"Its last {report.unconfirmed} entries are kept, although they may be uncommitted."
+        yield (
+            f"The last {report.unconfirmed} log entries are retained, although they may be "
+            "uncommitted."
+        )
     for entry in report.skipped:
         yield (
             f"Entry {entry.index} ({entry.machine}) can't be applied and is skipped: {entry.reason}"

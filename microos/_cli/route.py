@@ -50,7 +50,7 @@ def route(target: CommandTarget, service: str | None, shares: Sequence[str], cle
     """
     if service == "explain" and shares and not clear:
         if len(shares) > 1:
-            raise click.UsageError("explain takes one SERVICE.FUNCTION")
+            raise click.UsageError("explain requires exactly one SERVICE.FUNCTION argument")
         target.run("explain", endpoint=word_type(parse_endpoint)(shares[0]))
         return
     if service is None and clear:

@@ -36,8 +36,8 @@ def read_secret(path: str) -> str:
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise SettingsError(
             [
-                f"--secret-file: other users can access {path} (mode {stat.S_IMODE(mode):04o}); "
-                f"run chmod 600 {path}"
+                f"--secret-file: {path} is accessible by other users (mode "
+                f"{stat.S_IMODE(mode):04o}); run chmod 600 {path}"
             ]
         )
     return data.decode("ascii", "replace").strip()

@@ -179,7 +179,7 @@ def address_type(text: str) -> str:
             except ValueError as error:
                 if not Path(address).is_dir():
                     raise click.BadParameter(
-                        f"{error}, which is not a data directory either"
+                        f"{error}; the value is not an existing data directory either"
                     ) from error
                 address = f"./{address}"
         addresses.append(address)
@@ -264,7 +264,9 @@ def prompt_secret(what: str, *, is_new: bool = False) -> str:
         return text
     line = sys.stdin.readline().strip()
     if not line:
-        raise click.UsageError(f"{what}: expected a value on standard input, got nothing")
+        raise click.UsageError(
+            f"{what}: expected a value on standard input, but the input was empty"
+        )
     return line
 
 

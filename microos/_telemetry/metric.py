@@ -248,16 +248,16 @@ class Metric(Generic[S]):
             raise ValueError(f"metric {name!r}: only counter names may end with _total")
         if "le" in labels or len({*labels}) < len(labels):
             raise ValueError(
-                f"metric {name!r}: the labels {list(labels)} contain a duplicate or `le`, which "
-                "Prometheus reserves for histograms; rename them"
+                f"metric {name!r}: label names must be unique and must not include `le`, which "
+                f"Prometheus reserves for histograms; got {list(labels)}"
             )
         if isinstance(labels, str):
             raise ValueError(f"metric {name!r}: labels must be a list of names; use [{labels!r}]")
         for each in (name, *labels):
             if not NAME.fullmatch(each):
                 raise ValueError(
-                    f"metric {name!r}: the name {each!r} is invalid; use letters, digits and "
-                    "underscores, starting with a letter"
+                    f"metric {name!r}: invalid name {each!r}; names cannot start with a digit and "
+                    "may contain only letters, digits and underscores"
                 )
         self.name = name.removesuffix("_total") if self.kind == "counter" else name
         """The metric name. For a counter, it excludes the `_total` suffix."""
@@ -307,8 +307,8 @@ class Metric(Generic[S]):
             values = tuple(named[name] for name in self.label_names)
         elif named or len(values) != len(self.label_names):
             raise ValueError(
-                f"metric {self.name!r} has the labels {list(self.label_names)}, got "
-                f"{named or list(values)}; pass a value for each of them to labels()"
+                f"metric {self.name!r} expects the labels {list(self.label_names)}, got "
+                f"{named or list(values)}; call labels() with one value per label"
             )
         label_values = tuple(map(safe_str, values))
         is_first_overflow = False
@@ -321,8 +321,8 @@ class Metric(Generic[S]):
                 series = self._series.setdefault(label_values, self._new_series())
         if is_first_overflow:
             _logger.warning(
-                "metric %r has reached the limit of %d series, so new ones are aggregated "
-                "as %r; use labels with lower cardinality",
+                "metric %r has reached the limit of %d series, so new series are aggregated as "
+                "%r; use labels with lower cardinality",
                 self.name,
                 limits.SERIES_MAX,
                 OVERFLOW,

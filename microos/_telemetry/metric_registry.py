@@ -102,7 +102,10 @@ class Registry:
         """
         for name in labels:
             if not NAME.fullmatch(name) or name == "le":
-                raise ValueError(f"{name!r} is not a valid label name; rename it")
+                raise ValueError(
+                    f"{name!r} is not a valid label name; names may contain only letters, digits "
+                    "and underscores, and must not start with a digit or be `le`"
+                )
         self._labels = {name: safe_str(value) for name, value in labels.items()}
 
     def _with_labels(self, family: MetricFamily) -> MetricFamily:

@@ -96,7 +96,11 @@ def _proc_families() -> Iterator[MetricFamily]:
         ("process_open_fds", "Number of open file descriptors.", open_files),
         ("process_max_fds", "Maximum number of open file descriptors.", files_max),
         ("process_resident_memory_bytes", "Resident memory size, in bytes.", memory()),
-        ("process_start_time_seconds", "Start time, as Unix time.", booted + started / _TICKS),
+        (
+            "process_start_time_seconds",
+            "Process start time, in seconds since the Unix epoch.",
+            booted + started / _TICKS,
+        ),
         ("process_threads", "Number of threads.", threads),
         ("process_virtual_memory_bytes", "Virtual memory size, in bytes.", size),
     ):

@@ -96,7 +96,7 @@ class Accounts(Handle):
     def _stored(self, name: str) -> StoredAccount:
         account = self._machine.accounts.get(normalize_name(name))
         if account is None:
-            raise ConflictError(f"there is no account {name!r}", reason="absent")
+            raise ConflictError(f"account {name!r} does not exist", reason="absent")
         return account
 
     async def create(
@@ -232,7 +232,7 @@ class Accounts(Handle):
         """
         if not passwords.verify_recovery_proof(self._driver.issuer.keyring(), name, proof):
             raise UnauthorizedError(
-                f"account {name!r}: the cluster secret is wrong; use this cluster's secret",
+                f"cannot recover account {name!r}: incorrect cluster secret",
                 reason="unauthenticated",
             )
         current = self._machine.accounts.get(normalize_name(name))
@@ -247,14 +247,14 @@ class Accounts(Handle):
         admins = [a.name for a in self._machine.accounts.values() if is_administrator(a)]
         if self._machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
-                f"the account {name!r} is the last one with the scope 'admin', so nobody could "
-                "change the policy afterward; give another account this scope first"
+                f"{name!r} is the last account with the scope 'admin', so this change would lock "
+                "out all administrators; grant the scope to another account first"
             )
 
     async def _with_secret(self, account: StoredAccount, secret: str) -> StoredAccount:
         """Return a copy of the account that stores the hash of `secret`."""
         if account.is_user and len(secret) < PASSWORD_MIN:
-            raise ValueError(f"a password must have at least {PASSWORD_MIN} characters")
+            raise ValueError(f"a password must be at least {PASSWORD_MIN} characters long")
         hash = await self._driver.secrets.hashed(secret) if secret else ""
         return msgspec.structs.replace(account, secret=hash)
 

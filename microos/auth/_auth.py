@@ -160,7 +160,8 @@ class Auth(Handle):
         # A public client has no secret, so its identity is unverified.
         if requester is not None and not (ADMIN in requester.scopes and requester.has_secret):
             raise UnauthorizedError(
-                f"the token belongs to {owner!r}, not to {client!r}", reason="unauthorized_client"
+                f"the token was issued to {owner!r}, not to {client!r}",
+                reason="unauthorized_client",
             )
         await self._log.submit(
             RevokeAccess(self._log.audit_context(client or ""), id, name), timeout

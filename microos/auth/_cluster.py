@@ -95,11 +95,13 @@ class ClusterCredentials(Handle):
         require_seconds("ttl", ttl)
         require_count("uses", uses)
         if not 1 <= ttl <= JOIN_TOKEN_TTL_MAX:
-            raise ValueError(f"ttl must be 1 to {JOIN_TOKEN_TTL_MAX:g} s, got {ttl!r}")
+            raise ValueError(f"ttl must be between 1 and {JOIN_TOKEN_TTL_MAX:g} s, got {ttl!r}")
         if not uses:
             raise ValueError("uses must be at least 1, got 0")
         if "" in services:
-            raise ValueError("services contains an empty name; leave it out to allow all services")
+            raise ValueError(
+                "service names must not be empty; omit `services` to allow all services"
+            )
         return await self._admission().create_token(services, ttl, uses, timeout)
 
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
@@ -155,7 +157,7 @@ class ClusterCredentials(Handle):
     def _admission(self) -> AdmissionController:
         if self._kernel.admission is None:
             raise RejectedError(
-                "this cluster does not use join tokens; to use them, create a new cluster by "
-                "starting its first node with bootstrap=tokens"
+                "join tokens are not enabled for this cluster; to enable them, create a new "
+                "cluster by starting its first node with bootstrap=tokens"
             )
         return self._kernel.admission

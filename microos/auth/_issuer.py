@@ -134,7 +134,7 @@ class TokenIssuer:
             # The account was modified concurrently. A token signed now would be valid, even though
             # the credentials used to request it have been invalidated.
             raise UnauthorizedError(
-                f"the account {account.name!r} was changed concurrently; log in again",
+                f"the account {account.name!r} was modified concurrently; log in again",
                 reason="invalid_grant" if login else "invalid_client",
             )
         ttl = min(self._settings.token_ttl if ttl is None else ttl, ACCESS_TOKEN_TTL_MAX)
@@ -160,8 +160,8 @@ class TokenIssuer:
         elif now - self._had_leader > ACCESS_TOKEN_TTL_MAX:
             since = "since it started" if self._had_leader == -inf else "for an hour"
             raise NoQuorumError(
-                f"no token was issued: this node has been partitioned {since}, so it "
-                f"cannot tell which accounts are valid; {self._kernel.readiness.reason()}"
+                f"cannot issue a token: this node has been partitioned {since}, so its account "
+                f"data may be stale; {self._kernel.readiness.reason()}"
             )
 
     # Signing keys.
@@ -171,8 +171,9 @@ class TokenIssuer:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
-                "tokens require a cluster secret, which encrypts their signing keys; create one "
-                "with `microos keygen`, and set it as MICROOS_SECRET on all nodes"
+                "issuing tokens requires a cluster secret to encrypt the signing keys; generate "
+                "one with `microos keygen` and set the MICROOS_SECRET environment variable on all "
+                "nodes"
             )
         return keyring
 

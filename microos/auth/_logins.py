@@ -178,8 +178,8 @@ class Logins(Handle):
             return
         if not is_current:
             raise NoQuorumError(
-                f"the {what} is unknown to this node, which cannot catch up with the cluster; try "
-                f"again: {self._kernel.readiness.reason()}"
+                f"cannot verify the {what} because this node is unable to sync with the cluster; "
+                f"retry later ({self._kernel.readiness.reason()})"
             )
         raise UnauthorizedError(
             f"the {what} is unknown or expired; log in again", reason="invalid_grant"

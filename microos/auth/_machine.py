@@ -148,7 +148,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 self._check_capacity("accounts", len(self.accounts), limits.ACCOUNTS_MAX)
                 if account.name in self.accounts:
                     raise ConflictError(
-                        f"there is already an account {account.name!r}; choose another name",
+                        f"account {account.name!r} already exists; choose another name",
                         reason="exists",
                     )
                 self._put(account, version=1, ends_tokens=True)
@@ -158,8 +158,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 current = self._account(account.name)
                 if current.version != account.version:
                     raise ConflictError(
-                        f"account {account.name!r} is at version {current.version}, but the change "
-                        f"expects version {account.version}; read it again"
+                        f"account {account.name!r} is at version {current.version}, but the "
+                        f"update expected version {account.version}; reload the account and retry"
                     )
                 changes = _describe_changes(current, account)
                 self._put(account, version=current.version + 1, ends_tokens=ends_tokens)
@@ -185,7 +185,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case RemoveRule(_, number):
                 if number not in self.rules:
                     raise RejectedError(
-                        f"there is no rule {number}; run `microos policy list` to see the rules"
+                        f"rule {number} does not exist; run `microos policy list` to list the rules"
                     )
                 self._log(command, "remove rule", str(number), str(self.rules.pop(number)))
                 return AuthCommandApplied(number)
@@ -197,7 +197,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 user = self.accounts.get(code.account)
                 if user is None or user.valid_from != code.valid_from:
                     # The submitting node verified an outdated password against a stale replica.
-                    raise _invalid_grant(f"the account {code.account!r} was changed concurrently")
+                    raise _invalid_grant(f"the account {code.account!r} was modified concurrently")
                 if len(self.codes) >= limits.CODES_MAX:
                     # Evict the oldest authorization code, because rejecting new codes would let a
                     # single user lock out everyone else.
@@ -230,7 +230,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         account = self.accounts.get(name)
         if account is None:
             raise ConflictError(
-                f"there is no account {name!r}; run `microos account list` to see the accounts",
+                f"account {name!r} does not exist; run `microos account list` to list the accounts",
                 reason="absent",
             )
         return account
@@ -240,8 +240,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if newest == command.after and command.key.id not in self.keys:
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
                 raise LimitError(
-                    f"there are already {limits.SIGNING_KEYS_MAX} signing keys; the oldest expires "
-                    "within an hour",
+                    f"the limit of {limits.SIGNING_KEYS_MAX} signing keys has been reached; the "
+                    "oldest key expires within an hour",
                     reason="count",
                 )
             if newest:
@@ -255,18 +255,25 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def _exchange(self, command: ExchangeCode, now: int) -> AuthResult:
         code = self.codes.get(command.digest)
         if code is None or code.client != command.client:
-            raise _invalid_grant("the code is unknown, expired, or belongs to another client")
+            raise _invalid_grant(
+                "the authorization code is invalid, has expired, or was issued to another client"
+            )
         if code.login:
             if code.login in self.logins:
-                self._log(command, "end login", code.account, "its code was used again")
+                self._log(command, "end login", code.account, "authorization code reuse detected")
             self._revoke(code.login, code.account, now)
-            raise _invalid_grant("the code was used before, so its login has been revoked")
+            raise _invalid_grant(
+                "the authorization code has already been used, so the login session has been "
+                "revoked"
+            )
         if (code.redirect, code.challenge) != (command.redirect, command.challenge):
             del self.codes[command.digest]
-            raise _invalid_grant("the redirect URL or the PKCE verifier does not match the code")
+            raise _invalid_grant(
+                "the redirect URL or the PKCE verifier does not match the authorization request"
+            )
         # Login IDs are random, so a collision is unlikely.
         if command.login in self.logins or command.login in self.revoked:
-            raise _invalid_grant("the new login has the same ID as an earlier one")
+            raise _invalid_grant("the login session ID is already in use")
         self.codes[command.digest] = msgspec.structs.replace(code, login=command.login)
         self._require_active(code.account, code.client)
         if len(self.logins) >= limits.LOGINS_MAX:
@@ -295,13 +302,15 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         login = self.logins.get(command.login)
         if login is None or login.client != command.client:
             raise _invalid_grant(
-                "the refresh token is unknown, expired, or belongs to another client"
+                "the refresh token is invalid, has expired, or was issued to another client"
             )
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
-            self._log(command, "end login", login.account, "an old refresh token was used again")
-            raise _invalid_grant("the refresh token was used before, so its login has been revoked")
+            self._log(command, "end login", login.account, "refresh token reuse detected")
+            raise _invalid_grant(
+                "the refresh token has already been used, so the login session has been revoked"
+            )
         self._require_active(login.account, login.client)
         del self.logins[login.id]
         ends = now + LOGIN_TTL * SECOND
@@ -362,7 +371,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
 
     def _check_capacity(self, what: str, count: int, most: int) -> None:
         if count >= most:
-            raise LimitError(f"there are already {most} {what}; remove some first", reason="count")
+            raise LimitError(
+                f"the limit of {most} {what} has been reached; remove unused entries first",
+                reason="count",
+            )
 
     def _log(self, command: AuthCommand, action: str, target: str, details: str = "") -> None:
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit

@@ -106,7 +106,8 @@ class ServiceToken:
         """Return the token, waiting for it if necessary. See `Auth.token` for the errors."""
         if not self._settings.client_id:
             raise RejectedError(
-                "this node has no service account; set auth.client_id and auth.client_secret"
+                "no service account is configured for this node; set auth.client_id and "
+                "auth.client_secret"
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             # The token may be invalidated again before this task resumes.
@@ -114,7 +115,8 @@ class ServiceToken:
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(
-            f"the service account {self._settings.client_id!r} has no token: {self._last_error}"
+            f"could not obtain a token for service account {self._settings.client_id!r}: "
+            f"{self._last_error}"
         )
 
     async def renewed(self, rejected: str, deadline: float) -> str:

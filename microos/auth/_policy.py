@@ -139,8 +139,8 @@ class AccessPolicy(Handle):
             map(is_administrator, self._log.machine.accounts.values())
         ):
             raise RejectedError(
-                "no account has the scope 'admin', so nobody could change the policy afterward; "
-                "create one with `microos account create NAME --scope admin`"
+                "no account has the scope 'admin', so this change would lock out all "
+                "administrators; create one with `microos account create NAME --scope admin`"
             )
         await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
 
@@ -161,5 +161,5 @@ class AccessPolicy(Handle):
         """
         scopes = frozenset(self._accounts.get(account).scopes) if account else None
         if scope is not None and (scopes is None or scope not in scopes):
-            return Decision(False, f"it needs the scope {scope!r}")
+            return Decision(False, f"the endpoint requires the scope {scope!r}")
         return self._access.policy.decide(resource, source, scopes, scope=scope)

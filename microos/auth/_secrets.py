@@ -81,7 +81,7 @@ class SecretChecker:
             self._kernel.telemetry.emit(
                 "auth", AuthenticationFailed("" if account is None else account.name)
             )
-            raise UnauthorizedError("the name or the secret is wrong", reason="invalid_client")
+            raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
         return account
 
     async def _verify(

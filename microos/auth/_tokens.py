@@ -182,7 +182,7 @@ class TokenCodec:
         token: str = jose().jwt.encode(header, claims, self._private[1], algorithms=[ALGORITHM])
         if len(token) > limits.TOKEN_BYTES:
             raise LimitError(
-                f"the token of {account.name!r} would be {len(token)} bytes, which exceeds the "
+                f"the token for {account.name!r} would be {len(token)} bytes, which exceeds the "
                 f"limit of {limits.TOKEN_BYTES}; request fewer scopes, or remove metadata"
             )
         return token
@@ -222,7 +222,7 @@ class TokenCodec:
     def _verify_signature(self, token: str) -> _TokenClaims:
         """Verify a token's signature and return its claims."""
         if len(token) > limits.TOKEN_BYTES:
-            raise _invalid_token(f"it is longer than {limits.TOKEN_BYTES} bytes")
+            raise _invalid_token(f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes")
         joserfc = jose()
         try:
             decoded = joserfc.jwt.decode(token, self._key, algorithms=[ALGORITHM])
@@ -259,17 +259,17 @@ class TokenCodec:
         if claims.exp + LEEWAY <= now:
             raise _invalid_token("it has expired")
         if max(claims.iat, claims.nbf) - LEEWAY > now:
-            raise _invalid_token("it is not valid yet; check the machines for clock skew")
+            raise _invalid_token("it is not yet valid; check for clock skew between hosts")
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
         if issuer not in audience and not audience & frozenset(self._services):
-            raise _invalid_token(f"it is for {', '.join(sorted(audience))} only")
+            raise _invalid_token(f"its audience is restricted to {', '.join(sorted(audience))}")
         for name in dict.fromkeys([claims.sub, claims.client_id]):
             account = machine.accounts.get(name)
             # The token may have been issued after the latest account change that this node has
             # applied.
             if claims.rev < (machine.revision if account is None else account.valid_from):
                 raise _invalid_token(
-                    f"the account {name!r} was changed or deleted after it was issued"
+                    f"the account {name!r} was modified or deleted after the token was issued"
                 )
             if account is not None and account.is_disabled:
                 raise _invalid_token(f"the account {name!r} is disabled")
@@ -305,4 +305,4 @@ def challenge_of(verifier: str) -> str:
 
 
 def _invalid_token(reason: str) -> UnauthorizedError:
-    return UnauthorizedError(f"the token is not valid: {reason}", reason="unauthenticated")
+    return UnauthorizedError(f"invalid token: {reason}", reason="unauthenticated")

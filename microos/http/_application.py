@@ -211,7 +211,7 @@ class SlowRequestThreads:
                 await self._limiter.acquire_on_behalf_of(borrower)
                 has_thread = True
         if not has_thread:
-            raise OverloadedError("too many concurrent requests of this kind; try again later")
+            raise OverloadedError("too many concurrent requests of this type; try again later")
         try:
             return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
         finally:
@@ -370,8 +370,8 @@ class OperationApp:
     async def _stream(self, request: Request, send: Send) -> None:
         if self._readers >= self._binding.operation.readers:
             raise OverloadedError(
-                f"the node is already streaming {request.url.path} to {self._readers} readers; "
-                "close one of those streams first"
+                f"too many concurrent streams for {request.url.path} ({self._readers} open); "
+                "close an existing stream and retry"
             )
         self._readers += 1
         reader = None

@@ -57,7 +57,7 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
         if scope is None:
             return None
         raise UnauthorizedError(
-            "this request needs a token; send it as `Authorization: Bearer TOKEN`",
+            "authentication required; send an access token as `Authorization: Bearer TOKEN`",
             reason="no_token",
         )
     found: Any = blocking.current_node() if node is None else node

@@ -200,7 +200,8 @@ class OperationEndpoint:
             )
         if method != "GET" and not self._version_reader and CONDITIONS & {*headers}:
             raise RejectedError(
-                f"{request.path} does not support conditional requests; remove the header"
+                f"{request.path} does not support conditional requests; remove the precondition "
+                "header"
             )
 
     def _respond(self, request: ApiRequest) -> RawResponse:
@@ -280,7 +281,9 @@ class OperationEndpoint:
                 names = {name: arguments[name] for name in self._binding.path_names}
                 version = str(getattr(await reader.invoke(caller, names), "version", 0))
                 if version == "0":
-                    raise ConflictError("there is no value to replace", reason="absent")
+                    raise ConflictError(
+                        "precondition failed: the resource does not exist", reason="absent"
+                    )
             case _:
                 raise RejectedError(
                     "invalid precondition: `If-Match` must be * or the `ETag` of an earlier "

@@ -113,7 +113,7 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
     # If the ID were missing, the SDK would generate one, which would defeat deduplication.
     for name in REQUIRED_ATTRIBUTES:
         if not present.get(name):
-            raise ValueError(f"{name}: this required CloudEvents attribute is missing")
+            raise ValueError(f"{name}: missing required CloudEvents attribute")
     if " " in present["source"]:
         raise ValueError(f"source: expected a URI reference, got {present['source']!r}")
     if "time" in present:

@@ -56,7 +56,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         return token.decode("latin-1")
     if not node.http_token or not compare_digest(token, node.http_token.encode()):
         raise UnauthorizedError(
-            "the API requires the node's token; open the URL that `microos console` prints",
+            "the API requires the node's token; open the URL printed by `microos console`",
             reason="unauthenticated",
         )
     return ""
@@ -66,9 +66,9 @@ def check_scope(account_token: str, scope: str) -> None:
     """Raise `UnauthorizedError` if the node token is used for anything but a read scope."""
     if not account_token and not scope.endswith(":read"):
         raise UnauthorizedError(
-            "the node's token is read-only; send the token of an account with the scope "
-            f"{scope!r} as `Authorization: Bearer TOKEN` (`microos account create NAME --scope "
-            f"{scope}`, `microos token issue NAME`)"
+            f"the node's token is read-only; send a token for an account with the scope {scope!r} "
+            f"as `Authorization: Bearer TOKEN` (`microos account create NAME --scope {scope}`, "
+            "`microos token issue NAME`)"
         )
 
 
@@ -84,8 +84,8 @@ def _check_origin(scope: Mapping[str, Any]) -> str:
         return ""
     if origin.partition(b"://")[2] != headers.get(b"host") or b"x-microos-console" not in headers:
         return (
-            "only this node's console may make changes from a browser; a reverse proxy must "
-            "preserve the `Host` header"
+            "write requests from a browser must originate from this node's console; if you use a "
+            "reverse proxy, configure it to preserve the `Host` header"
         )
     return ""
 
@@ -95,15 +95,21 @@ def _check_source(scope: Mapping[str, Any]) -> str:
     headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
     ends = (scope.get("client"), scope.get("server"))
     if not all(end and _is_loopback(end[0]) for end in ends):
-        return "the API is only served on loopback; use http://127.0.0.1, or an SSH tunnel"
+        return (
+            "the API is only available on the loopback interface; use http://127.0.0.1 or an SSH "
+            "tunnel"
+        )
     if any(name in FORWARDED or name.startswith(b"x-forwarded-") for name, _ in headers):
         return "the API does not accept proxied requests; connect to the node directly"
     hosts = [value.decode("latin-1") for name, value in headers if name == b"host"]
     if len(hosts) != 1 or not _is_loopback_name(hosts[0]):
-        return "the API only accepts the hosts 127.0.0.1, [::1] and localhost; use one of them"
+        return "invalid `Host` header; expected 127.0.0.1, [::1] or localhost"
     own = f"{scope['scheme']}://{hosts[0]}"
     if any(name == b"origin" and value.decode("latin-1") != own for name, value in headers):
-        return "the API does not accept cross-origin requests; open the URL from `microos console`"
+        return (
+            "the API does not accept cross-origin requests; open the URL printed by "
+            "`microos console`"
+        )
     return ""
 
 

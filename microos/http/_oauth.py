@@ -308,8 +308,8 @@ class AuthorizationServer:
         if client is None or client.is_disabled or redirect not in client.redirects:
             raise _oauth_error(
                 "invalid_request",
-                "the application that sent you here is not registered with this URL; ask its "
-                "developers to check client_id and redirect_uri against its account",
+                "the requesting application is not registered with this redirect URL; ask its "
+                "developers to verify client_id and redirect_uri",
             )
 
         def redirect_back(**fields: str) -> RawResponse:
@@ -425,7 +425,7 @@ def _parameters(text: str) -> dict[str, str]:
 
 def _required(form: Mapping[str, str], name: str) -> str:
     if name not in form:
-        raise _oauth_error("invalid_request", f"the parameter {name} is missing")
+        raise _oauth_error("invalid_request", f"missing required parameter {name}")
     return form[name]
 
 
@@ -443,7 +443,9 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
     # Many clients don't form-encode their credentials, so don't decode plus signs as spaces.
     name, secret = unquote(name), unquote(secret)
     if "client_secret" in form or form.get("client_id", name) != name:
-        raise _oauth_error("invalid_request", "client credentials must be sent in only one way")
+        raise _oauth_error(
+            "invalid_request", "only one client authentication method may be used per request"
+        )
     return name, secret
 
 

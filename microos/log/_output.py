@@ -239,7 +239,7 @@ def setup(
     """
     number = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:
-        raise ValueError(f"expected a positive rate_max, or math.inf for no limit, got {rate_max}")
+        raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
     with _setup_lock:
         uninstall()
         set_rate(rate_max)

@@ -202,7 +202,7 @@ class History(Handle):
     async def _handle_request(self, call: IncomingCall) -> bytes:
         query = _decode_query(call.body)
         if query.period not in PERIODS:
-            raise RejectedError(f"expected a period in {PERIODS}, got {query.period}")
+            raise RejectedError(f"period must be one of {PERIODS}, got {query.period}")
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
         report = NodeTraffic(

@@ -199,12 +199,15 @@ class Metrics(Handle):
         if len(kinds) > 1:
             raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
         if not known:
-            raise ValueError(f"no node has the metric {name!r}; see node.metrics.collect()")
+            raise ValueError(
+                f"metric {name!r} was not found on any node; use node.metrics.collect() to list "
+                "the available metrics"
+            )
         unknown = labels.keys() - {label for family in known for label in family.label_names}
         if unknown:
             raise ValueError(
-                f"metric {name!r} has the labels {list(known[0].label_names)}, got "
-                f"{sorted(unknown)}"
+                f"unknown labels {sorted(unknown)} for metric {name!r}; valid labels are "
+                f"{list(known[0].label_names)}"
             )
         for family in known:
             for sample in family.samples:
@@ -309,8 +312,12 @@ class Metrics(Handle):
             ("leader", "1 if the node leads the Raft group, else 0.", found.leader == found.name),
             ("raft_term", "Current Raft term.", found.raft_term),
             ("raft_applied_index", "Last applied Raft log index.", found.raft_applied_index),
-            ("voters_may_fail", "Voter failures that can be tolerated.", found.voters_may_fail),
-            ("sessions", "Open sessions in the cluster.", found.sessions),
+            (
+                "voters_may_fail",
+                "Number of voter failures the cluster can tolerate.",
+                found.voters_may_fail,
+            ),
+            ("sessions", "Number of open sessions in the cluster.", found.sessions),
             ("health_score", "0 if the node's timing is reliable.", found.health_score),
         ):
             yield _gauge(name, help, [Sample((), float(value))])

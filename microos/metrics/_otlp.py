@@ -71,7 +71,7 @@ class OtlpExporter(PeriodicExporter):
     ) -> None:
         if endpoint and not endpoint.startswith(("http://", "https://")):
             raise ValueError(
-                f"the endpoint {endpoint!r} is not a URL; expected an HTTP or HTTPS URL such as "
+                f"invalid OTLP endpoint {endpoint!r}; expected an HTTP or HTTPS URL such as "
                 "http://127.0.0.1:4318"
             )
         super().__init__(endpoint or "the collector", interval, registry)

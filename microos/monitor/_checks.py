@@ -180,7 +180,7 @@ class _RunningCheck:
                 self._record(found, time, self._clock.now() - started)
 
         def time_out() -> None:
-            record(TimeoutError(f"no result within {self._check.timeout:g} s"))
+            record(TimeoutError(f"timed out after {self._check.timeout:g} s"))
             if iscoroutinefunction(self._check.function):
                 scope.cancel()
 
@@ -208,9 +208,7 @@ class _RunningCheck:
         else:
             if not isinstance(found, Exception):
                 kind = type(found).__name__
-                found = TypeError(
-                    f"the check returned a value of type {kind}; return None or a string"
-                )
+                found = TypeError(f"a health check must return None or a string, not {kind}")
             self._failures += 1
             note = safe_str(found) or type(found).__name__
             state = "critical" if check.critical else "warning"

@@ -172,8 +172,8 @@ class CallDispatcher:
             timeout = min(timeout, remaining - max(MARGIN_MIN, MARGIN_RATIO * remaining))
             if timeout <= 0.0:
                 raise UnavailableError(
-                    f"{contract.name!r} was not called: the calling handler has only "
-                    f"{max(0.0, remaining):.3f} s left; call that handler with a longer timeout",
+                    f"call to {contract.name!r} was not sent: only {max(0.0, remaining):.3f} s "
+                    "remain until the current handler's deadline; increase the upstream timeout",
                     reason="deadline",
                 )
         return now + timeout
@@ -188,8 +188,8 @@ class CallDispatcher:
                     raise _interrupted_error(call, error) from error
                 raise
         message = (
-            f"{call.endpoint!r} timed out: its middleware did not finish by the deadline; use a "
-            "longer timeout or faster middleware"
+            f"call to {call.endpoint!r} timed out in middleware; increase the timeout or reduce "
+            "the middleware's latency"
         )
         if call.attempt:
             raise UncertainError(message, reason="deadline")
@@ -214,7 +214,7 @@ class CallDispatcher:
         )
         if now >= deadline:
             raise UnavailableError(
-                f"{call.endpoint!r} was not called: its deadline has passed; use a longer timeout",
+                f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
                 reason="deadline",
             )
         budget.record_call(now)
@@ -440,7 +440,7 @@ def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainErro
     """
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "
-        f"after the request was sent, middleware raised {type(error).__name__}: {error}",
+        f"middleware failed after the request was sent: {type(error).__name__}: {error}",
         reason="interrupted",
     )
 

@@ -134,8 +134,8 @@ def _rebuild(
         except Exception:
             if name not in ("args", "facts", "reason"):  # These were also sent as strings.
                 vars(error).setdefault("__notes__", []).append(
-                    f"the attribute {name!r} was not transmitted because it is too large, cannot "
-                    "be encoded, or has a different type on the node that raised the error"
+                    f"exception attribute {name!r} was not transmitted because it is too large, "
+                    "is not serializable, or has a different type on the remote node"
                 )
     return error
 

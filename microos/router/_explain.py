@@ -66,7 +66,7 @@ def rank(endpoint: EndpointView, now: float) -> list[RankedCandidate]:
             reasons.append("recovered; traffic is ramping up")
         slowness = candidate.current_slowness(now)
         if slowness >= SLOW_THRESHOLD:
-            reasons.append(f"calls take {slowness:.1f} times as long as average")
+            reasons.append(f"latency is {slowness:.1f} times the average")
         ranked = RankedInstance(
             instance.name, instance.version, instance.zone, round(score, 3), tuple(reasons)
         )
@@ -108,8 +108,8 @@ def _demotion_reasons(
         "node suspected by gossip" if instance.state == "suspect" else "",
         "reported as failing by several other nodes" if candidate.node_id in view.failing else "",
         f"failed, slow or draining; avoided for {avoided_for:.1f} s" if avoided_for else "",
-        f"{subject} gets {100 * share:g}% of traffic" if share < 0.5 else "",
+        f"{subject} receives {100 * share:g}% of traffic" if share < 0.5 else "",
         f"in another {scope}" if scope else "",
         "health check warning; traffic halved" if instance.health == "warning" else "",
-        "" if is_announced else "no instance announces the endpoint; check its name",
+        "" if is_announced else "no instance advertises this endpoint; check the endpoint name",
     ]

@@ -179,7 +179,7 @@ def middleware(*kinds: str) -> Callable[[F], F]:
     """
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown or not kinds:
-        raise ValueError(f"expected middleware kinds from {', '.join(KINDS)}, got {kinds}")
+        raise ValueError(f"middleware kinds must be one or more of {', '.join(KINDS)}, got {kinds}")
 
     def mark(function: F) -> F:
         function.__dict__["kinds"] = kinds

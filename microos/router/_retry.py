@@ -139,8 +139,8 @@ class RetryState:
         if uncertain is not None and never_started(error):
             last = error
             error = UncertainError(
-                f"an earlier attempt may have been executed ({uncertain}); the last one failed: "
-                f"{last}",
+                f"an earlier attempt may have been executed ({uncertain}); the final attempt "
+                f"failed: {last}",
                 reason="deadline" if last.reason == "deadline" else uncertain.reason,
             )
             error.__cause__ = last

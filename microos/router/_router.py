@@ -199,8 +199,8 @@ class Router(Handle):
                 or not endpoint.view.budget.take(now, retry.budget)
             ):
                 raise UnavailableError(
-                    f"the request to {service!r} was not retried: its retry limit or budget is "
-                    "exhausted; increase the limits with Policy(retry=...)",
+                    f"the request to {service!r} was not retried: the retry limit or retry budget "
+                    "is exhausted; increase the limits with Policy(retry=...)",
                     reason="retries",
                 )
             endpoint.retries += 1
@@ -328,8 +328,8 @@ class Router(Handle):
         idle = next((e for e in self._endpoints.values() if not e.in_progress), None)
         if idle is None:
             raise LimitError(
-                f"cannot call more than {limits.ROUTER_ENDPOINTS} distinct endpoints concurrently; "
-                "wait for some of the calls in flight to finish",
+                f"cannot call more than {limits.ROUTER_ENDPOINTS} distinct endpoints "
+                "concurrently; wait for in-flight calls to complete",
                 reason="count",
             )
         del self._endpoints[idle.name], idle.view.endpoints[idle.name]

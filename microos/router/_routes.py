@@ -130,7 +130,7 @@ class Routes(Handle):
         _, has_conditions, conditions = service.partition("@")
         if has_conditions and not all("=" in condition for condition in conditions.split(",")):
             raise ValueError(
-                f"invalid split {service!r}: every condition must have a value; use "
+                f"invalid traffic split {service!r}: every condition requires a value; expected "
                 "SERVICE@KEY=VALUE,KEY=VALUE"
             )
         new_shares = {version: float(share) for version, share in shares.items()}
@@ -139,8 +139,8 @@ class Routes(Handle):
             or sum(new_shares.values()) > 1.000001
         ):
             raise ValueError(
-                f"the shares of {service!r} must each be between 0 and 1 and add up to at most 1, "
-                f"got {new_shares}"
+                f"traffic shares for {service!r} must each be between 0 and 1 and sum to at most "
+                f"1, got {new_shares}"
             )
 
         def change(splits: TrafficSplits) -> TrafficSplits:

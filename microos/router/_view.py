@@ -314,8 +314,8 @@ class EndpointView:
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error to raise when no instance serves the endpoint."""
         names = sorted({name for i in self.view.instances.values() for name in i.endpoints})
-        listed = ", ".join(map(repr, names[:NAMES_MAX])) or "no announced endpoints"
-        advice = _suggestion(self._function, names) or f"it has {listed}"
+        listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none advertised"
+        advice = _suggestion(self._function, names) or f"available endpoints: {listed}"
         return RejectedError(
             f"service {self.view.service!r} has no endpoint {self._function!r}; {advice}",
             reason="unknown_endpoint",
@@ -449,17 +449,20 @@ class EndpointView:
     def _no_instance_error(self) -> NoMemberError:
         if self.view.was_known:
             return NoMemberError(
-                f"service {self.view.service!r} has no instances left: all its nodes have stopped "
-                "or died; start an instance and retry",
+                f"service {self.view.service!r} has no live instances: all nodes that hosted it "
+                "have stopped or failed; start an instance and retry",
                 reason="none_usable",
             )
         advice = (
             self.view.reason()
             or _suggestion(self.view.service, self.view.services)
-            or "check the service name and that its node has joined this cluster"
+            or (
+                "check the service name, and verify that the node hosting the service has joined "
+                "this cluster"
+            )
         )
         return NoMemberError(
-            f"no node in the cluster announces service {self.view.service!r}; {advice}",
+            f"no node in the cluster advertises service {self.view.service!r}; {advice}",
             reason="unknown_service",
         )
 
@@ -479,16 +482,16 @@ class EndpointView:
             listed.append(f"{i.name!r} (version {i.version!r}{labels})")
         more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
-            f"{self.name!r} has no instance {only}; instances run on {', '.join(listed)}{more}",
+            f"{self.name!r} has no instance {only}; available instances: {', '.join(listed)}{more}",
             reason="none_usable",
         )
 
     def _circuit_open_error(self, wait: float) -> CircuitOpenError:
         count = len(self.candidates)
         return CircuitOpenError(
-            f"the circuit breakers of all {count} instances of {self.view.service!r} are open "
-            f"because calls to {self.name!r} keep failing; retry in {wait:.3f} s. The last error "
-            f"was: {self.last_failure}",
+            f"circuit breakers are open for all {count} instances of {self.view.service!r} after "
+            f"repeated failed calls to {self.name!r}; retry in {wait:.3f} s; last error: "
+            f"{self.last_failure}",
             reason="open",
             retry_after=wait,
         )

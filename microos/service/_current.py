@@ -86,8 +86,8 @@ def current_call() -> Call:
     call = None if context is None else context.call
     if call is None:
         raise RuntimeError(
-            "no handler is running here, so there is no current call; pass the values that you "
-            "need as arguments"
+            "there is no current call outside a handler; pass the required values as arguments "
+            "instead"
         )
     return call
 
@@ -113,7 +113,7 @@ def current_node() -> Any:
             "microos.blocking.open, or create exactly one with microos.blocking.lazy"
         )
     if len(nodes) > 1:
-        raise RuntimeError("several nodes are open in this process; pass the node as an argument")
+        raise RuntimeError("multiple nodes are open in this process; pass the node explicitly")
     return next(iter(nodes))
 
 

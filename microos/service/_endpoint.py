@@ -107,7 +107,9 @@ class TypedContract:
             return arguments, None
         streams = [a for a in arguments if hasattr(a, "__aiter__")]
         if len(streams) > 1:
-            raise TypeError(f"{self.name}: only one argument can be a stream, got {len(streams)}")
+            raise TypeError(
+                f"{self.name}: at most one stream argument is allowed, got {len(streams)}"
+            )
         return tuple(a for a in arguments if a is not streams[0]), streams[0]
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
@@ -146,9 +148,9 @@ class TypedContract:
             return self.result_codec.decode(body)
         except InvalidValueError as error:
             raise RemoteProtocolError(
-                f"{self.name}: this caller declares the result as {type_name(self.returns)}, but "
-                f"the handler returned a different type: {error}; update the declaration to match "
-                "the handler"
+                f"{self.name}: the client stub declares the return type "
+                f"{type_name(self.returns)}, but the handler returned a different type: {error}; "
+                "update the declaration to match the handler"
             ) from error
 
 
@@ -257,19 +259,21 @@ class Endpoint(TypedContract):
         mismatch = ""
         if bool(flags & RETURNS_ITEMS) != self.yields:
             mismatch = (
-                "it returns a stream; declare it with microos.remote(..., yields=...) and read it "
-                "with `async for`"
+                "the endpoint returns a stream; declare it with microos.remote(..., yields=...) "
+                "and iterate over it with `async for`"
                 if self.yields
-                else "it returns a single value, not a stream; declare it with returns=..."
+                else (
+                    "the endpoint returns a single value, not a stream; declare it with returns=..."
+                )
             )
         elif bool(flags & TAKES_ITEMS) != (self.stream_index is not None):
             mismatch = (
-                f"its argument {self.stream_index + 1} must be an async iterator"
+                f"argument {self.stream_index + 1} must be an async iterator"
                 if self.stream_index is not None
-                else "it does not accept a stream, so no argument may be an async iterator"
+                else "the endpoint does not accept stream arguments (async iterators)"
             )
         if mismatch:
-            message = f"{self.name} was not called: {mismatch}"
+            message = f"call to {self.name} was rejected: {mismatch}"
             raise mark_as_request_error(
                 RejectedError(message, reason="bad_request", endpoint=self.name)
             )
@@ -333,8 +337,8 @@ class Endpoint(TypedContract):
             if not isinstance(error.__cause__, InvalidValueError):
                 raise  # A property of the returned object raised this error.
             raise TypeError(
-                f"{self.name}: the handler declares its result as {type_name(self.returns)}, but "
-                f"returned something else: {error.__cause__}; fix the return value or the "
+                f"{self.name}: the handler's return value does not match its declared type "
+                f"{type_name(self.returns)}: {error.__cause__}; fix the return value or the "
                 "annotation"
             ) from None
 

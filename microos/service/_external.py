@@ -26,7 +26,7 @@ def parse_address(service: str, url: str) -> Address:
         parts, port = urlsplit(""), 0
     if not parts.hostname:
         raise ValueError(
-            f"service {service!r} needs an HTTP URL such as http://10.0.0.9:8080, got {url!r}"
+            f"service {service!r} requires an HTTP URL such as http://10.0.0.9:8080, got {url!r}"
         )
     return Address(parts.hostname, port)
 

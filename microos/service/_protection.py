@@ -108,7 +108,8 @@ class RateLimiter:
         # Allow for floating-point error in the accumulated intervals.
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
             raise OverloadedError(
-                f"{self._endpoint} accepts {limit.rate:g} calls per second; retry in {wait:.3f} s",
+                f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per second; "
+                f"retry in {wait:.3f} s",
                 reason="rate_limit",
                 retry_after=wait,
             )
@@ -136,8 +137,8 @@ class ConcurrencyLimiter:
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             if self._running >= self.limit:
                 raise OverloadedError(
-                    f"{call.endpoint} was not started: {self._service!r} is shedding load at its "
-                    f"concurrency limit of {self._running} calls; retry on another instance",
+                    f"call to {call.endpoint} was rejected: {self._service!r} is shedding load at "
+                    f"its concurrency limit of {self._running} calls; retry on another instance",
                     reason="shed",
                     retry_after=self._mean_duration,
                 )

@@ -198,11 +198,11 @@ def remote(
         return RemoteDecorator(name, idempotent, timeout)
     if returns is not UNSET and yields is not UNSET:
         raise TypeError(
-            f"{name}: pass either returns=TYPE, or yields=TYPE if the endpoint returns a stream"
+            f"{name}: specify either returns=TYPE or, for a streaming endpoint, yields=TYPE"
         )
     kind = returns if yields is UNSET else yields
     if types.is_stream(kind):
-        raise TypeError(f"{name}: pass the item type of the stream, as in yields=int")
+        raise TypeError(f"{name}: specify the stream's item type, such as yields=int")
     is_stream = yields is not UNSET
     contract = TypedContract(name, kind, yields=is_stream, idempotent=idempotent, timeout=timeout)
     return RemoteStream(contract) if is_stream else Remote(contract)
@@ -219,8 +219,8 @@ def contract_of(callee: object) -> TypedContract:
         return declared
     if isinstance(callee, RemoteDecorator):
         raise TypeError(
-            f'cannot call {callee.name}: microos.remote("{callee.name}") needs the type of the '
-            "result as returns=..., or must decorate a function"
+            f'cannot call {callee.name}: microos.remote("{callee.name}") has no return type; '
+            "specify one with returns=..., or use the stub as a function decorator"
         )
     raise TypeError(
         f"cannot call {callee!r}: expected a client stub or a declared handler; pass "

@@ -132,7 +132,7 @@ class Service:
         require_str("the service version", version)
         if is_internal(name) and not self._is_reserved:
             raise ValueError(
-                f"the service name {name!r} is reserved for microos itself; choose another name"
+                f"the service name {name!r} is reserved for internal use; choose another name"
             )
         if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
             raise ValueError(
@@ -371,13 +371,16 @@ class Service:
             'Thank you for order o-1'
         """
         if patterns and callable(patterns[0]):
-            raise TypeError(f'{self.name}: write @service.on("topic"), with a topic in parentheses')
+            raise TypeError(
+                f'{self.name}: @service.on requires a topic argument; use @service.on("topic")'
+            )
         check_patterns(patterns)
         require_str("group", group)
         require_count("attempts", attempts)
         if not 1 <= attempts <= limits.EVENT_ATTEMPTS_MAX:
             raise ValueError(
-                f"{self.name}: expected 1 to {limits.EVENT_ATTEMPTS_MAX} attempts, got {attempts}"
+                f"{self.name}: attempts must be between 1 and {limits.EVENT_ATTEMPTS_MAX}, got "
+                f"{attempts}"
             )
         if start not in (None, "earliest", "latest"):
             raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
@@ -385,9 +388,9 @@ class Service:
             raise TypeError(f"{self.name}: attempts, ordered and start require durable=True")
         if durable and not group:
             raise TypeError(
-                f"{self.name}: the durable handler of {patterns[0]!r} must name its group, as in "
-                f'group="{self.name}"; the cluster stores its progress under that name, so choose '
-                "one that is unique to this handler and keep it across releases"
+                f"{self.name}: the durable handler for {patterns[0]!r} requires a consumer group, "
+                f'such as group="{self.name}"; offsets are stored under the group name, so it '
+                "must be unique to this handler and stable across releases"
             )
 
         def declare(handler: Callable[..., Any]) -> Any:
@@ -407,9 +410,9 @@ class Service:
                 or kinds[1:] not in second
             ):
                 raise TypeError(
-                    f"{endpoint.name}: a message handler takes the value as its first argument, "
-                    "optionally followed by the topic (str) or, with durable=True, the event "
-                    "(microos.Event); it cannot use streams"
+                    f"{endpoint.name}: a message handler must accept the message value as its "
+                    "first argument, optionally followed by the topic (str) or, with "
+                    "durable=True, the event (microos.Event); streams are not supported"
                 )
             self._declare(endpoint)
             if durable:
@@ -491,7 +494,8 @@ class Service:
         if function is not None and not callable(function):
             raise TypeError(
                 f"a health check for {self.name!r} must be a function, got {function!r}; use "
-                "@service.check() as a decorator, which names the check after the function"
+                "@service.check() as a decorator (the check's name is derived from the function "
+                "name)"
             )
         require_seconds("every", every)
         require_seconds("timeout", timeout)
@@ -504,14 +508,11 @@ class Service:
         def declare(function: Callable[[], Any]) -> Callable[[], Any]:
             name = function.__name__
             if signature(function).parameters:
-                raise TypeError(
-                    f"the check {self.name}.{name} has parameters, but checks are called without "
-                    "arguments; remove them"
-                )
+                raise TypeError(f"health check {self.name}.{name} must not take any parameters")
             if name in self._checks:
                 raise ValueError(
-                    f"service {self.name!r} already has a check {name!r}; rename one of the "
-                    "functions"
+                    f"service {self.name!r} already defines a health check named {name!r}; rename "
+                    "one of the functions"
                 )
             self._checks[name] = HealthCheck(
                 self.name, name, function, every, timeout, critical, fail_after
@@ -551,7 +552,7 @@ class Service:
         """
         if not callable(function):
             raise TypeError(
-                f"a leader task of {self.name!r} must be a function, got {function!r}; write "
+                f"a leader task for {self.name!r} must be a function, got {function!r}; use "
                 "@service.leader_task without parentheses"
             )
         name = function.__name__
@@ -561,13 +562,13 @@ class Service:
             )
         if len(signature(function).parameters) > 1:
             raise TypeError(
-                f"the leader task {self.name}.{name} has too many parameters; it must take "
-                "either no arguments or only the lease"
+                f"the leader task {self.name}.{name} has too many parameters; expected at most "
+                "one (the lease)"
             )
         if name in self._leader_tasks:
             raise ValueError(
-                f"service {self.name!r} already has a leader task {name!r}; rename one of the "
-                "functions"
+                f"service {self.name!r} already defines a leader task named {name!r}; rename one "
+                "of the functions"
             )
         self._leader_tasks[name] = LeaderTask(self.name, name, function)
         return function
@@ -576,14 +577,14 @@ class Service:
         handler = endpoint.handler
         if endpoint.function in self._endpoints:
             raise ValueError(
-                f"service {self.name!r} already has an endpoint {endpoint.function!r}; "
+                f"service {self.name!r} already defines an endpoint named {endpoint.function!r}; "
                 "rename one of the functions"
             )
         declared = getattr(handler, DECLARATION, None)
         if declared is not None:
             raise ValueError(
                 f"cannot declare {endpoint.name}: the function is already declared as "
-                f"{declared.name}; declare a second function that calls it"
+                f"{declared.name}; define a separate wrapper function"
             )
         setattr(handler, DECLARATION, endpoint)
         self._endpoints[endpoint.function] = endpoint

@@ -173,7 +173,10 @@ def serve_endpoints(
     bound: dict[str, Handler] = {}
     for service in services:
         if service.name in names:
-            raise ValueError(f"two services are named {service.name!r}; rename one of them")
+            raise ValueError(
+                f"duplicate service name {service.name!r}; service names must be unique within a "
+                "node"
+            )
         names[service.name] = None
         boundary = _ErrorBoundary(
             observe, entropy, settings.remote_traceback, service._passes_errors_through
@@ -309,7 +312,7 @@ def _bind(
                 return await run_in_steps(call, incoming)
             finally:
                 del access.streams[scope.cancel]
-        message = f"{name}: the token has expired or was revoked; retry with a new one"
+        message = f"{name}: the token has expired or was revoked; retry with a new token"
         raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
     async def respond(incoming: IncomingCall) -> bytes | HandlerResponse:

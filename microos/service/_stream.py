@@ -174,7 +174,7 @@ async def call_with_arguments(
         except Exception as error:
             failure = error
             remote_error = RemoteError(
-                f"{name}: the caller's stream ended early because its iterator raised "
+                f"{name}: the input stream was aborted because the caller's iterator raised "
                 f"{type(error).__name__}",
                 reason="caller",
             )
@@ -200,8 +200,7 @@ async def call_with_arguments(
     denies_effects = isinstance(failure, UnavailableError | RejectedError)
     if denies_effects and not has_invalid_item and not isinstance(error, UnavailableError):
         raise UncertainError(
-            f"{name}: the handler may have run, but the stream that was passed to it failed: "
-            f"{failure}",
+            f"{name}: the handler may have run, but the input stream failed: {failure}",
             reason="interrupted",
         ) from failure
     if failure is not None:

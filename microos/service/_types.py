@@ -38,8 +38,8 @@ _json = msgspec.json.Encoder(order="deterministic")
 
 
 METHOD_ERROR = (
-    "{}: a method cannot be a handler; declare a function that calls it, e.g. inside the "
-    "function that creates the service"
+    "{}: a method cannot be a handler; wrap it in a plain function, such as a closure defined "
+    "where the service is created"
 )
 
 
@@ -102,14 +102,14 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
     for parameter in parameters:
         if parameter.kind not in POSITIONAL:
             raise TypeError(
-                f"{name}: parameter `{parameter}` is not positional; make it positional, "
-                "or a field of a dataclass"
+                f"{name}: parameter `{parameter}` is not positional; handlers support only "
+                "positional parameters, so use a dataclass for named options"
             )
     for hinted in (*(parameter.name for parameter in parameters), "return"):
         if hinted == "self" and hinted not in hints:
             raise TypeError(METHOD_ERROR.format(name))
         if hinted not in hints:
-            raise TypeError(f"{name}: `{hinted}` has no type hint; add one")
+            raise TypeError(f"{name}: `{hinted}` is missing a type annotation")
     of_async = is_async(handler)
     returns, returns_stream = _item_type(name, "return", hints["return"], of_async)
     if yields and not returns_stream:
@@ -119,8 +119,8 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
         )
     if returns_stream and not yields:
         raise TypeError(
-            f"{name}: the handler is annotated as returning {hints['return']}, but does not yield; "
-            "make it a generator, or return a list"
+            f"{name}: the handler is annotated as returning {hints['return']}, but is not a "
+            "generator; yield the items, or return a list instead"
         )
     described = [
         _parameter(name, parameter, hints[parameter.name], of_async) for parameter in parameters
@@ -148,7 +148,7 @@ def _parameter(
         )
         return HandlerParameter(parameter.name, kind, default, is_stream, field)
     if is_stream and default is not msgspec.NODEFAULT:
-        raise TypeError(f"{name}: the stream `{parameter.name}` cannot have a default; remove it")
+        raise TypeError(f"{name}: stream parameter `{parameter.name}` cannot have a default value")
     return HandlerParameter(parameter.name, kind, default, is_stream)
 
 
@@ -164,8 +164,8 @@ def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, 
     if (origin in ASYNC_STREAMS) != of_async:
         kind = "an `async def`" if of_async else "a `def`"
         raise TypeError(
-            f"{name}: `{hinted}` is {hint}, but the handler is {kind} function; "
-            f"use {_stream_name(of_async)}"
+            f"{name}: `{hinted}` is annotated as {hint}, but the handler is {kind} function; use "
+            f"{_stream_name(of_async)}"
         )
     items = get_args(hint)
     if not items:
@@ -210,8 +210,8 @@ def schema(name: str, signature: HandlerSignature) -> bytes:
                 item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
             except TypeError as error:
                 raise TypeError(
-                    f"{name}: the default of `{parameter.name}` is not JSON serializable: "
-                    f"{error}; use a plain value, or None"
+                    f"{name}: the default value of `{parameter.name}` is not JSON serializable: "
+                    f"{error}; use a JSON-compatible value or None"
                 ) from error
     arguments = {
         "type": "array",

@@ -70,7 +70,7 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
         except MicroosError as error:
             seen = error
         assert time.monotonic() < until, (
-            f"timeout after {timeout:g} s: {what}; last result: {seen!r}"
+            f"timed out after {timeout:g} s waiting for condition: {what}; last result: {seen!r}"
         )
         time.sleep(POLL_INTERVAL)
 
@@ -369,7 +369,9 @@ class Processes:
         """
         ports = [free_port() for _ in range(count)]
         join = ",".join(f"127.0.0.1:{port}" for port in ports[:seeds])
-        assert count <= len(ascii_lowercase), f"at most {len(ascii_lowercase)} nodes, got {count}"
+        assert count <= len(ascii_lowercase), (
+            f"at most {len(ascii_lowercase)} nodes are supported, got {count}"
+        )
         for name, port in zip(ascii_lowercase, ports, strict=False):
             service = ("--service", f"from-{name}=1.0") if services else ()
             self.add(name, port, join, *more, *service)

@@ -48,8 +48,8 @@ def cluster(
     for service in services:
         if service._uses_threads:
             raise TypeError(
-                f"service {service.name!r} has `def` functions, which cannot run on virtual time; "
-                "define them with `async def`, or use microos.testing.nodes"
+                f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
+                "run in virtual time; define them with `async def`, or use microos.testing.nodes"
             )
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -51,7 +51,7 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
     chosen = provider or trace.get_tracer_provider()
     if not isinstance(chosen, TracerProvider):
         raise TypeError(
-            "OpenTelemetry has no TracerProvider yet, so it records nothing; call "
+            "no OpenTelemetry TracerProvider is configured, so spans would be discarded; call "
             "opentelemetry.trace.set_tracer_provider first, or pass a provider"
         )
     chosen.add_span_processor(_OtelSpanProcessor())
@@ -119,7 +119,7 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
             exporter.export([_to_readable_span(span) for span in spans])
             is not SpanExportResult.SUCCESS
         ):
-            raise ConnectionError("the collector did not accept the spans")
+            raise ConnectionError("failed to export spans to the collector")
 
     return send
 

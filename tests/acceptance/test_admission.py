@@ -159,7 +159,7 @@ def test_a_join_token_that_could_admit_no_machine_is_rejected() -> None:
                 await create(ttl=ttl)
         with pytest.raises(ValueError, match="uses must be"):
             await create(uses=0)
-        with pytest.raises(ValueError, match="empty name"):
+        with pytest.raises(ValueError, match="names must not be empty"):
             await create(services=[""])
 
     run_cluster(scenario, 1, seed=17, first=0, settings=SETTINGS)

@@ -406,7 +406,7 @@ def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(
 def test_a_service_learns_why_it_has_no_token() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        with pytest.raises(UnavailableError, match=r"'billing'.*the secret is wrong"):
+        with pytest.raises(UnavailableError, match=r"'billing'.*incorrect account name or secret"):
             await cluster[0].auth.token(timeout=6.0)
 
     settings = SETTINGS.replace(auth={"client_id": "billing", "client_secret": "wrong"})

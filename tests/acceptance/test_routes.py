@@ -265,7 +265,7 @@ def test_routing_rules_apply_on_all_nodes_and_can_be_rolled_back() -> None:
             for name in splits:
                 await routes.split(name, {})
 
-        with pytest.raises(ValueError, match="every condition must have a value"):
+        with pytest.raises(ValueError, match="every condition requires a value"):
             await routes.split("shop@tenant", {"2": 0.0})
         assert await machines(cluster) == {1, 2, 3, 4}
         await routes.split("shop", {"2": 0.0})

@@ -157,7 +157,7 @@ async def test_a_lost_lease_is_raised() -> None:
 
 
 async def test_a_node_of_another_cluster_is_reported() -> None:
-    with pytest.raises(RejectedError, match="with a different label; pass its label with --c"):
+    with pytest.raises(RejectedError, match="with a different label; specify the correct label"):
         await against(FakeNode(), lambda client: client.call("members"), cluster="other")
 
 
@@ -165,7 +165,7 @@ async def test_a_request_that_is_too_large_is_not_sent() -> None:
     def user(client: ControlClient) -> None:
         client.call("config.set", path="x", value="x" * limits.CONTROL_BODY_MAX)
 
-    with pytest.raises(LimitError, match=r"the request is \d+ bytes long, over the limit"):
+    with pytest.raises(LimitError, match=r"the request is \d+ bytes long, which exceeds the limit"):
         await against(FakeNode(), user)
 
 

@@ -79,7 +79,7 @@ def own(**changes: Any) -> Problem:
 
 DAMAGES: dict[str, Problem] = {
     "critical: one more failure among the voters a, b, c": own(voters_may_fail=0),
-    "critical: d is dead and still owns": changed("d", state="dead", usage=None),
+    "critical: d is dead but still owns": changed("d", state="dead", usage=None),
     "critical: 7 of 1024 slots": lambda seen: replace(seen, under_replicated=7),
     "critical: b is not ready: its log": used("b", reason="its log was set aside"),
     "critical: the disk on a is nearly full: 100 MiB": used("a", disk_free=100 * 2.0**20),
@@ -89,7 +89,7 @@ DAMAGES: dict[str, Problem] = {
     "warning: the disk on c is nearly full: 400 MiB": used("c", disk_free=400 * 2.0**20),
     "warning: the clock on b is 3.0 s behind": changed("b", ahead=-3.0),
     "warning: b and c can't reach each other": used("c", unheard=("b",)),
-    "warning: z (host-z:1) has the same label": own(other_clusters=("z (host-z:1)",)),
+    "warning: z (host-z:1) uses the same cluster label": own(other_clusters=("z (host-z:1)",)),
     "warning: new features are disabled, because an older version of microos is running on c": own(
         version_held_by=("c",), cluster_version=CLUSTER_VERSION - 1
     ),
@@ -201,7 +201,7 @@ def test_the_missing_voter_is_named() -> None:
     found = diagnose(seen)[0]
 
     assert found.problem.endswith(
-        "would stop config changes, locks and events, because c cannot be reached"
+        "would make config changes, locks and events unavailable, because c cannot be reached"
     )
     assert found.advice == "start c, and don't stop any other voter"
 
@@ -212,13 +212,13 @@ def test_a_lost_node_is_not_reported_as_running_an_older_version() -> None:
         own(version_held_by=("d",), cluster_version=CLUSTER_VERSION - 1),
     )
 
-    assert found.problem == "d is dead and still owns replicas"
+    assert found.problem == "d is dead but still owns replicas"
 
 
 def test_the_queried_node_may_have_the_wrong_clock() -> None:
     found = only_finding(*(changed(name, ahead=-9.0) for name in "bcd"))
 
-    assert found.problem == "the clock on a is 9.0 s ahead of the others"
+    assert found.problem == "the clock on a is 9.0 s ahead of the other nodes"
 
 
 @pytest.mark.sim
@@ -246,7 +246,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
         await cluster.sleep(15.0)
         assert await problems() == [
             f"the disk on n{four} is nearly full: 0 MiB free",
-            f"the clock on n{three} is 5.0 s ahead of the others",
+            f"the clock on n{three} is 5.0 s ahead of the other nodes",
             f"n{one} and n{two} can't reach each other, although other nodes can reach both",
         ]
 
@@ -258,7 +258,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 
         cluster.crash(four)
         await cluster.sleep(3.0)
-        assert f"n{four} is dead and still owns replicas" in await problems()
+        assert f"n{four} is dead but still owns replicas" in await problems()
 
     run_cluster(scenario, 5, seed=18)
 

@@ -234,7 +234,7 @@ async def test_a_node_that_the_cluster_needs_refuses_to_leave(
         ("config.get", {"path": "a" * 300}, "RejectedError", "length <= 256"),
         ("lock", {"name": "a", "ttl": -1.0}, "RejectedError", "> 0"),
         ("lock", {"name": "a", "ttl": 13.0}, "RejectedError", "ttl must not be 13"),
-        ("fly", {}, "RejectedError", "node 'a' has no operation 'fly' and may be older"),
+        ("fly", {}, "RejectedError", "node 'a' does not support the operation 'fly' and may be"),
     ],
 )
 async def test_a_failure_contains_the_class_and_message_of_the_error(
@@ -400,7 +400,7 @@ async def test_a_request_id_in_use_is_rejected(autojump_clock: MockClock, setup:
     async with setup.clients() as [client]:
         await client.ask("config.watch", path="a")
 
-        assert "ID 1 is still in use" in (await client.ask("status")).message
+        assert "ID 1 is already in use" in (await client.ask("status")).message
 
 
 async def test_an_oversized_response_becomes_a_failure(

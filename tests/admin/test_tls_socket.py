@@ -79,7 +79,8 @@ async def test_another_thread_can_cancel_a_stream() -> None:
 )
 async def test_a_client_with_another_secret_is_rejected(secret: str, cluster: str) -> None:
     with pytest.raises(
-        UnauthorizedError, match=r"does not belong to cluster .* or has a different secret; pass"
+        UnauthorizedError,
+        match=r"does not belong to cluster .* or uses a different secret; specify",
     ):
         await against(lambda client: client.call("members"), secret=secret, cluster=cluster)
 

@@ -105,13 +105,13 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "ID token": ("not an access token", lambda issuer: issuer.signed({"typ": "JWT"})),
     "other issuer": ("this cluster is", lambda issuer: issuer.signed(iss="shop:02")),
     "other cluster": ("this cluster is", lambda issuer: issuer.signed(cluster="shop:02")),
-    "other audience": ("for billing only", lambda issuer: issuer.token(audience=["billing"])),
-    "not valid yet": ("not valid yet", lambda issuer: issuer.signed(nbf=NOW + 31)),
-    "issued in the future": ("not valid yet", lambda issuer: issuer.signed(iat=NOW + 31)),
+    "other audience": ("restricted to billing", lambda issuer: issuer.token(audience=["billing"])),
+    "not valid yet": ("not yet valid", lambda issuer: issuer.signed(nbf=NOW + 31)),
+    "issued in the future": ("not yet valid", lambda issuer: issuer.signed(iat=NOW + 31)),
     "expired": ("expired", lambda issuer: issuer.signed(exp=NOW - 30)),
     "never ends": ("claims are malformed", lambda issuer: issuer.signed(exp=None)),
-    "deleted account": ("changed or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
-    "too long": ("longer than 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
+    "deleted account": ("modified or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
+    "too long": ("maximum size of 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
 }
 
 

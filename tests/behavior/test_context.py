@@ -102,7 +102,7 @@ async def test_a_task_that_outlives_its_request_has_no_identity_and_no_call(app:
         assert await node.call(whoami) == "ann"
 
     assert [context.run(current_identity) for context in inherited] == [None, None]
-    with pytest.raises(RuntimeError, match="no handler is running"):
+    with pytest.raises(RuntimeError, match="no current call outside a handler"):
         inherited[1].run(microos.current_call)
     assert await node.call(whoami) == "nobody"
 

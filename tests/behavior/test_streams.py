@@ -111,11 +111,13 @@ async def test_streams_and_single_values_are_not_confused(app: App) -> None:
     await app.open(feed)
     node = await app.open()
 
-    with pytest.raises(RejectedError, match=r"feed\.export was not called: it returns a stream"):
+    with pytest.raises(
+        RejectedError, match=r"feed\.export was rejected: the endpoint returns a stream"
+    ):
         await node.call(microos.remote("feed.export", returns=int), 1)
-    with pytest.raises(RejectedError, match="its argument 2 must be an async iterator"):
+    with pytest.raises(RejectedError, match=": argument 2 must be an async iterator"):
         await node.call(microos.remote("feed.total", returns=int), 1)
-    with pytest.raises(RejectedError, match="it returns a single value, not a stream"):
+    with pytest.raises(RejectedError, match="endpoint returns a single value, not a stream"):
         await anext(node.call(microos.remote("feed.total", yields=int), 1, lines(1)))
     with pytest.raises(
         TypeError, match=r"feed\.total: argument 2 must be an async iterator, or an"

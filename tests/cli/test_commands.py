@@ -280,7 +280,7 @@ async def test_a_value_that_running_services_reject_is_set_only_if_forced() -> N
     assert (rejected.returncode, b"limit: expected a number" in rejected.stderr) == (5, True)
     assert (dry_run.returncode, dry_run.stdout) == (0, b"limit would be set (dry run)\n")
     assert forced.returncode == 0
-    assert forced.stderr.endswith(b"keep the last valid one (limit: expected a number)\n")
+    assert forced.stderr.endswith(b"use the last valid one (limit: expected a number)\n")
     assert valid.stderr == b""
     assert deleted.stdout == b"limit deleted\n"
 

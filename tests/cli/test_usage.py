@@ -24,17 +24,17 @@ from microos._cli.target import CommandTarget
         (["members", "--node", "here"], "'--node': expected HOST:PORT, got 'here'"),
         (["members", "--timeout", "nan"], "'--timeout': expected a duration such as"),
         (["members", "--timeout", "soon"], "500ms, 5m or 1h, got 'soon'"),
-        (["lock", "", "--", "true"], "'NAME': expected at least one character"),
+        (["lock", "", "--", "true"], "'NAME': the value must not be empty"),
         (["lock", "a", "--ttl", "-1", "--", "true"], "'--ttl': expected more than 0s, got '-1'"),
         (["lock", "a", "--wait", "nan", "--", "true"], "'--wait': expected a duration"),
-        (["kv", "get", "", "k"], "'BUCKET': expected at least one character"),
-        (["kv", "get", "b", ""], "'KEY': expected at least one character"),
+        (["kv", "get", "", "k"], "'BUCKET': the value must not be empty"),
+        (["kv", "get", "b", ""], "'KEY': the value must not be empty"),
         (["kv", "put", "b", "k", "1", "--ttl", "nan"], "'--ttl': expected a duration"),
         (["kv", "put", "b", "k", "1", "--if-absent", "--if-version", "3"], "mutually exclusive"),
         (["kv", "delete", "b", "k", "--if-version", "3", "--one"], "remove --one"),
         (["config", "get", "a..b"], "'PATH': expected dot-separated names, got 'a..b'"),
         (["call", "orders"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got 'orders'"),
-        (["services", ""], "expected at least one character"),
+        (["services", ""], "the value must not be empty"),
         (["ring", "force-remove", "n3"], "will be permanently lost; pass --yes to confirm"),
     ],
 )
@@ -69,7 +69,7 @@ def test_a_value_that_is_not_json_is_rejected_unless_text_is_given(
     assert run([*arguments, value]) == 2
 
     error = capsys.readouterr().err
-    assert f"{name} is not JSON: {value[:60]}" in error
+    assert f"{name} is not valid JSON: {value[:60]}" in error
     assert f"write {quoted} or add --text" in error
     assert len(error) < 400
 

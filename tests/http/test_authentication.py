@@ -175,7 +175,7 @@ def test_a_request_acts_for_the_account_of_its_token(
     assert get("/open", {}) == (200, '"None"', "")
 
     status, text, challenge = get("/take", tokens["nobody"])
-    assert (status, "needs a token" in text, challenge) == (401, True, "Bearer")
+    assert (status, "authentication required" in text, challenge) == (401, True, "Bearer")
     status, _, challenge = get("/take", tokens["forged"])
     assert (status, 'error="invalid_token"' in challenge) == (401, True)
     status, text, challenge = get("/take", tokens["bob"])

@@ -193,7 +193,7 @@ def test_requests_oauthlib_completes_all_flows(
         # The first reuse looks like a retry after a lost response; the second reveals theft.
         repeat = partial(session.refresh_token, urls["token_endpoint"], first["refresh_token"])
         assert repeat(client_id="page")["refresh_token"] != second["refresh_token"]
-        with pytest.raises(InvalidGrantError, match="used before"):
+        with pytest.raises(InvalidGrantError, match="already been used"):
             repeat(client_id="page")
 
 

@@ -598,7 +598,7 @@ def test_a_file_that_was_moved_away_is_recreated(
     ("use", "message"),
     [
         (lambda: log.setup(level="verbose"), "unknown level 'verbose'; use debug, info"),
-        (lambda: log.setup(rate_max=0), "positive rate_max, or math.inf for no limit, got 0"),
+        (lambda: log.setup(rate_max=0), "rate_max must be positive .* no limit., got 0"),
     ],
 )
 def test_invalid_settings_are_reported(use: Callable[[], None], message: str) -> None:

@@ -48,9 +48,9 @@ def test_every_node_returns_the_exact_sum_and_quantiles_of_all_nodes() -> None:
                 exact = pooled[int(fraction * (len(pooled) - 1))]
                 assert took_all.quantile(fraction) == pytest.approx(exact, rel=0.02)
         assert (await cluster[0].metrics.cluster("orders_total")).value == 60.0
-        with pytest.raises(ValueError, match="no node has the metric 'odrers'"):
+        with pytest.raises(ValueError, match="metric 'odrers' was not found on any node"):
             await cluster[0].metrics.cluster("odrers")
-        with pytest.raises(ValueError, match=r"has the labels \['shop'\], got \['shpo'\]"):
+        with pytest.raises(ValueError, match=r"unknown labels \['shpo'\].* are \['shop'\]"):
             await cluster[0].metrics.cluster("orders", shpo="berlin")
 
     run_cluster(scenario, 5, seed=50)

@@ -149,7 +149,7 @@ def test_a_hung_check_delays_no_other_and_never_overlaps_itself() -> None:
         await cluster.wait_until(lambda: health(cluster[0], "shop") == {"n0": "critical"}, 0.52)
         await cluster.ready()
         hangs, quick = (await cluster[0].monitor.checks()).checks
-        assert (hangs.state, hangs.note) == ("critical", "no result within 0.5 s")
+        assert (hangs.state, hangs.note) == ("critical", "timed out after 0.5 s")
         assert hangs.duration == pytest.approx(0.5, abs=0.01)
         assert quick.state == "passing"
         await cluster.sleep(60.0)
@@ -197,7 +197,7 @@ def test_check_results_become_states_diagnostics_and_log_events() -> None:
 
     cluster = run_cluster(scenario, 1, seed=2, services=services)
 
-    wrong = "the check returned a value of type bool; return None or a string"
+    wrong = "a health check must return None or a string, not bool"
     assert found["patient"] == [
         ("passing", ""),
         ("passing", "down"),

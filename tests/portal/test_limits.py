@@ -168,5 +168,5 @@ def test_the_seed_determines_a_simulated_run() -> None:
 
 
 def test_def_handlers_cannot_run_on_virtual_time() -> None:
-    with pytest.raises(TypeError, match="'shop' has `def` functions"):
+    with pytest.raises(TypeError, match=r"'shop' defines synchronous .`def`. functions"):
         testing.cluster(1, shop)

@@ -112,7 +112,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert len(secret) == 43
     ann = microos("token issue ann --ttl 5m", "correct horse")
     billing = microos("token issue billing", secret)
-    assert microos("token issue ann", "wrong horse").startswith("5 microos: the name or the secret")
+    assert microos("token issue ann", "wrong horse").startswith("5 microos: incorrect account name")
     assert microos("token show", ann).startswith("ann, until ")
     accounts = json.loads(microos("account list --json"))
     assert [(each["name"], each["kind"]) for each in accounts] == [
@@ -140,7 +140,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("kv get stock book", token=billing).startswith("5 ")
     assert microos("kv put carts ann 1", token=billing).startswith("5 ")
     assert microos("policy explain microos.kv.put --account billing", token=ann) == (
-        "denied: it needs the scope 'kv:write'"
+        "denied: the endpoint requires the scope 'kv:write'"
     )
     assert microos("policy explain kv.read/carts --account billing", token=ann).startswith(
         "allowed: rule 1 "
@@ -151,7 +151,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("config get db --reveal", token=billing, secret=SECRET).startswith("5 ")
     microos("config set limits 1 --reason trial", token=ann)
     assert "write config.read/limits" in microos("policy allow config.read/limits.hour", token=ann)
-    assert "is the last one" in microos("account update ann --scope kv:read", token=ann)
+    assert "is the last account" in microos("account update ann --scope kv:read", token=ann)
     microos("account disable billing", token=ann)
     assert microos("kv get carts ann", token=billing).startswith("5 ")
     assert microos("token revoke --yes", ann, token=ann) == "token revoked"

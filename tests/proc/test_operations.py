@@ -99,7 +99,7 @@ def test_nodes_are_restarted_suspended_and_replaced(tmp_path: Path) -> None:
             eventually(lambda: a.states()["c"] == "dead", "a sees c dead")
             line = "microos doctor --json || test $? = 1"
             found = json.loads(shell(line, a))
-            assert "c is dead and still owns replicas" in [each["problem"] for each in found]
+            assert "c is dead but still owns replicas" in [each["problem"] for each in found]
         eventually(lambda: a.states()["c"] == "alive", "c is back")
         c.kill()
         shutil.rmtree(c.data)

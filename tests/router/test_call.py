@@ -660,7 +660,10 @@ async def test_the_error_for_an_unknown_endpoint_suggests_a_similar_name(
         assert str(error) == "service 'shop' has no endpoint 'chrge'; did you mean 'charge'?"
         assert len(kernel.sent) == asked
     error = await fails(router, Endpoint("shop.zzz"))
-    assert str(error) == "service 'shop' has no endpoint 'zzz'; it has 'charge', 'refund'"
+    assert (
+        str(error)
+        == "service 'shop' has no endpoint 'zzz'; available endpoints: 'charge', 'refund'"
+    )
 
 
 async def test_no_suggestion_is_computed_among_very_many_endpoints(
@@ -675,7 +678,9 @@ async def test_no_suggestion_is_computed_among_very_many_endpoints(
     error = await fails(router_on(kernel), Endpoint("shop.charge"))
 
     assert "did you mean" not in str(error)
-    assert str(error).startswith("service 'shop' has no endpoint 'charge'; it has 'charge000', ")
+    assert str(error).startswith(
+        "service 'shop' has no endpoint 'charge'; available endpoints: 'charge000', "
+    )
     assert len(str(error)) < 200
 
 

@@ -285,7 +285,7 @@ async def test_middleware_that_hangs_is_cancelled_at_the_deadline(
     router = router_on(kernel, stuck)
     began = trio.current_time()
 
-    with pytest.raises(Exception, match="middleware did not finish") as caught:
+    with pytest.raises(Exception, match="timed out in middleware") as caught:
         await router._call(SHOP, ("hat",), timeout=1.0)
 
     assert type(caught.value).__name__ == f"{error}Error"

@@ -42,9 +42,11 @@ def test_calls_go_to_the_selected_instances_only() -> None:
         assert await found(version="2.0") == {"n3", "n4"}
         assert await found(labels={"tier": "b"}) == {"n1", "n3"}
         assert await found(version="2.0", labels={"tier": "b"}) == {"n3"}
-        with pytest.raises(NoMemberError, match=r"'shop.where' has no instance of version '3'; it"):
+        with pytest.raises(
+            NoMemberError, match=r"'shop.where' has no instance of version '3'; available"
+        ):
             await node.call(WHERE, version="3")
-        found_on = r"instances run on 'n1' \(version '1.0', tier=b\)"
+        found_on = r"available instances: 'n1' \(version '1.0', tier=b\)"
         with pytest.raises(NoMemberError, match=f"on node 'n9'; {found_on}"):
             await node.call(WHERE, node="n9")
         with pytest.raises(TypeError, match="node must be a str, got int 3"):

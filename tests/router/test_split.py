@@ -149,4 +149,4 @@ def test_instances_of_the_version_with_most_calls_rank_first(share: float, best:
     first, last = [row.ranked for row in rank(endpoint, 0.0)]
 
     assert first.version == best
-    assert "this version gets 10% of traffic" in last.reasons
+    assert "this version receives 10% of traffic" in last.reasons

@@ -167,7 +167,7 @@ def test_if_all_breakers_are_open_no_instance_is_chosen() -> None:
     shop.attempt(1, UnavailableError("the disk is full"))
 
     with pytest.raises(
-        CircuitOpenError, match=r"all 2 instances of 'shop' are open .* disk is full"
+        CircuitOpenError, match=r"are open for all 2 instances of 'shop' .* disk is full"
     ):
         shop.choose()
 
@@ -259,7 +259,7 @@ def test_the_reasons_of_ranks_name_the_cause() -> None:
         ("unreachable from this node",),
     ]
     assert rank(wrong, shop.now)[0].ranked.reasons == (
-        "no instance announces the endpoint; check its name",
+        "no instance advertises this endpoint; check the endpoint name",
     )
 
 

@@ -36,7 +36,7 @@ def test_current_node_raises_if_several_nodes_are_open() -> None:
         current_node()
 
     assert str(caught.value) == (
-        "several nodes are open in this process; pass the node as an argument"
+        "multiple nodes are open in this process; pass the node explicitly"
     )
 
 
@@ -73,7 +73,7 @@ def test_the_end_of_a_nested_call_restores_the_outer_one() -> None:
 
 
 def test_current_call_raises_outside_a_handler() -> None:
-    with pytest.raises(RuntimeError, match="no handler is running here"):
+    with pytest.raises(RuntimeError, match="no current call outside a handler"):
         current_call()
 
 

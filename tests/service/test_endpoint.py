@@ -101,8 +101,8 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
 @pytest.mark.parametrize(
     ("handler", "reason"),
     [
-        (untyped, "`order` has no type hint"),
-        (untyped_result, "`return` has no type hint"),
+        (untyped, "`order` is missing a type annotation"),
+        (untyped_result, "`return` is missing a type annotation"),
         (many, r"parameter `\*orders: .*` is not positional"),
         (named, r"parameter `\*\*orders: .*` is not positional"),
         (keyword, "parameter `count: .*` is not positional"),
@@ -110,16 +110,16 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
         (textlike, "may not contain more than one str-like type"),
         (alien, "Thread objects cannot be encoded"),
         (gives_alien, "Thread objects cannot be encoded"),
-        (sentinel, "the default of `count` is not JSON serializable"),
+        (sentinel, "the default value of `count` is not JSON serializable"),
         (unknown, "cannot be resolved: name 'Missing' is not defined; define the types at module"),
         (takes_two_streams, "cannot have more than one stream parameter"),
         (takes_any_stream, "`orders` does not specify an item type"),
-        (gives_stream, "annotated as returning .*AsyncIterator.*, but does not yield"),
+        (gives_stream, "annotated as returning .*AsyncIterator.*, but is not a generator"),
         (
             gives_list,
             "is a generator, but its return annotation is list.int.; declare `-> AsyncIterator",
         ),
-        (Shop().sell, "a method cannot be a handler; declare a function that calls it"),
+        (Shop().sell, "a method cannot be a handler; wrap it in a plain function"),
         (plain_with_async_stream, "but the handler is a `def` function; use Iterator.T."),
         (async_with_plain_stream, "but the handler is an `async def` function; use AsyncIterator"),
         (functools.partial(place, ORDER), "a handler must be a function"),
@@ -246,7 +246,7 @@ def test_a_result_is_encoded_and_decoded(declared: Endpoint, value: object) -> N
     ],
 )
 def test_a_result_of_another_type_is_rejected(declared: Endpoint, value: object) -> None:
-    with pytest.raises(TypeError, match=r"the handler declares its result as .+, but"):
+    with pytest.raises(TypeError, match=r"return value does not match its declared type .+:"):
         declared.result(value)
 
 
@@ -255,7 +255,7 @@ def test_a_response_of_another_type_names_both_declarations() -> None:
         PLACE.decode(encode(3))
 
     assert str(caught.value) == (
-        "shop.place: this caller declares the result as Receipt, but the handler returned "
+        "shop.place: the client stub declares the return type Receipt, but the handler returned "
         "a different type: Expected `object`, got `int`; update the declaration to match the "
         "handler"
     )

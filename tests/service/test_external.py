@@ -59,7 +59,7 @@ def test_external_service_is_listed_with_its_address_and_health(port: int) -> No
 
 @pytest.mark.parametrize("url", ["10.0.0.9:8080", "ftp://a", "http://", "http://a:x", "http://[a"])
 def test_external_service_needs_an_http_url(url: str) -> None:
-    with pytest.raises(ValueError, match="service 'billing' needs an HTTP URL such as"):
+    with pytest.raises(ValueError, match="service 'billing' requires an HTTP URL such as"):
         microos.Service.external("billing", url)
 
 

@@ -88,9 +88,9 @@ def test_a_response_of_another_type_names_both_declarations() -> None:
         contract_of(charge).decode(msgspec.msgpack.encode({"order_id": 1}))
 
     assert str(caught.value) == (
-        "payments.charge: this caller declares the result as Receipt, but the handler returned "
-        "a different type: Expected `str`, got `int` - at `$.order_id`; update the declaration to "
-        "match the handler"
+        "payments.charge: the client stub declares the return type Receipt, but the handler "
+        "returned a different type: Expected `str`, got `int` - at `$.order_id`; update the "
+        "declaration to match the handler"
     )
 
 

@@ -50,7 +50,9 @@ def test_a_second_endpoint_of_the_same_name_is_rejected() -> None:
 
     async def place() -> None: ...
 
-    with pytest.raises(ValueError, match="service 'orders' already has an endpoint 'place'"):
+    with pytest.raises(
+        ValueError, match="service 'orders' already defines an endpoint named 'place'"
+    ):
         service.rpc(place)
     with pytest.raises(TypeError, match="expected a client stub or a declared handler"):
         contract_of(place)
@@ -116,22 +118,22 @@ async def only_event(event: Event[Any]) -> None: ...
 def test_invalid_subscriptions_are_rejected_when_declared() -> None:
     service = Service("mail")
 
-    with pytest.raises(TypeError, match=r'write @service.on\("topic"\)'):
+    with pytest.raises(TypeError, match=r'use @service.on\("topic"\)'):
         service.on(two_texts)  # type: ignore[arg-type]
     for handler in (two_texts, only_event):
-        with pytest.raises(TypeError, match="takes the value as its first"):
+        with pytest.raises(TypeError, match="must accept the message value as its first"):
             service.on("order.*", durable=True, group="mail")(handler)
     with pytest.raises(TypeError, match="mail: attempts, ordered and start require durable=True"):
         service.on("order.*", attempts=3)
     with pytest.raises(TypeError, match="require durable=True"):
         service.on("order.*", start="latest")
-    with pytest.raises(TypeError, match='must name its group, as in group="mail"'):
+    with pytest.raises(TypeError, match='requires a consumer group, such as group="mail"'):
         service.on("order.*", durable=True)
     with pytest.raises(ValueError, match='start must be "earliest" or "latest"'):
         service.on("order.*", durable=True, group="mail", start="new")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"'order.#': use `\*\*` to match all subtopics"):
         service.on("order.#")
-    with pytest.raises(ValueError, match=r"mail: expected 1 to 65536 attempts, got 0"):
+    with pytest.raises(ValueError, match=r"mail: attempts must be between 1 and 65536, got 0"):
         service.on("order.*", durable=True, attempts=0)
     with pytest.raises(ValueError, match="at most 128 characters long, got 129"):
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
@@ -145,9 +147,11 @@ def test_invalid_checks_are_rejected_when_declared() -> None:
 
     def of_table(table: str) -> None: ...
 
-    with pytest.raises(ValueError, match="service 'shop' already has a check 'database'; rename"):
+    with pytest.raises(
+        ValueError, match="service 'shop' already defines a health check named 'database'"
+    ):
         service.check(every=5.0)(database)
-    with pytest.raises(TypeError, match=r"shop\.of_table has parameters"):
+    with pytest.raises(TypeError, match=r"shop\.of_table must not take any parameters"):
         service.check(of_table)  # type: ignore[type-var]
     for options in ({"every": 0.0}, {"timeout": float("nan")}, {"fail_after": 0}):
         with pytest.raises(
@@ -168,11 +172,13 @@ def test_invalid_leader_tasks_are_rejected_when_declared() -> None:
     async def numbers() -> AsyncIterator[int]:
         yield 1
 
-    with pytest.raises(ValueError, match="service 'shop' already has a leader task 'audit'"):
+    with pytest.raises(
+        ValueError, match="service 'shop' already defines a leader task named 'audit'"
+    ):
         service.leader_task(audit)
     with pytest.raises(TypeError, match=r"the leader task shop\.two_texts has too many parameters"):
         service.leader_task(two_texts)
-    with pytest.raises(TypeError, match=r"write @service\.leader_task without parentheses"):
+    with pytest.raises(TypeError, match=r"use @service\.leader_task without parentheses"):
         service.leader_task(None)  # type: ignore[type-var]
     with pytest.raises(TypeError, match=r"the leader task shop\.numbers must not be a generator"):
         service.leader_task(numbers)

@@ -229,7 +229,7 @@ async def test_the_strings_of_a_remote_error_are_bounded() -> None:
 async def test_a_result_of_another_type_is_a_remote_error() -> None:
     node = Node(shop)
 
-    with pytest.raises(RemoteError, match="declares its result as int, but returned something"):
+    with pytest.raises(RemoteError, match="return value does not match its declared type int"):
         await node.call(lie)
 
     assert len(node.diagnostics) == 1
@@ -334,7 +334,7 @@ async def test_the_chain_is_composed_when_the_node_opens() -> None:
 
 
 def test_two_services_of_one_name_are_rejected() -> None:
-    with pytest.raises(ValueError, match="two services are named 'shop'"):
+    with pytest.raises(ValueError, match="duplicate service name 'shop'"):
         Node(shop, Service("shop"))
 
 

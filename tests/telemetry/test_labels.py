@@ -64,5 +64,5 @@ def test_a_call_overrides_the_metric_which_overrides_the_process() -> None:
 
 @pytest.mark.parametrize("name", ["le", "über"])
 def test_an_invalid_global_label_is_reported(name: str) -> None:
-    with pytest.raises(ValueError, match=f"'{name}' is not a valid label name; rename it"):
+    with pytest.raises(ValueError, match=f"'{name}' is not a valid label name; names"):
         Registry().set_labels(**{name: "a"})

@@ -49,11 +49,11 @@ def test_each_kind_keeps_one_series_for_each_combination_of_labels() -> None:
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        (lambda m: m.inc(), r"'orders' has the labels \['shop'\], got \[\]"),
-        (lambda m: m.labels(), "pass a value for each of them to labels"),
+        (lambda m: m.inc(), r"'orders' expects the labels \['shop'\], got \[\]"),
+        (lambda m: m.labels(), "with one value per label"),
         (lambda m: m.labels("a", "b"), r"got \['a', 'b'\]"),
         (lambda m: m.labels(shpo="a"), r"got \{'shpo': 'a'\}"),
-        (lambda m: m.labels("a", shop="b"), "has the labels"),
+        (lambda m: m.labels("a", shop="b"), "expects the labels"),
         (lambda m: m.labels("a").inc(-1), "counters can only increase, got -1; use a Gauge"),
         (lambda m: m.labels("a").inc(float("nan")), "counters can only increase"),
     ],
@@ -74,7 +74,7 @@ def test_invalid_declarations_are_reported() -> None:
         Gauge("open", "Orders.", "shop", registry=registry)
     with pytest.raises(ValueError, match="only counter names may end with _total"):
         Gauge("open_total", "Orders.", registry=registry)
-    with pytest.raises(ValueError, match="contain a duplicate or `le`"):
+    with pytest.raises(ValueError, match="must be unique and must not include `le`"):
         Histogram("took", "Time.", ["le"], registry=registry)
     with pytest.raises(
         TypeError, match=r"a help string as the second argument, got \['shop'\]; label names are"

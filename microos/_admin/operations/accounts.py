@@ -195,7 +195,7 @@ async def delete(node: Node, name: AccountName, *, timeout: float) -> AccountCha
     "account.recover",
     scope="",
     mutates=True,
-    confirm="account {name} will get a new secret and the admin scope",
+    confirm="account {name} will be assigned a new secret and granted the admin scope",
     show="{secret}",
 )
 async def recover(

@@ -106,7 +106,8 @@ def _order_arguments(
     if problems:
         text = ", ".join(f"{name!r} {problem}" for name, problem in problems.items())
         raise RejectedError(
-            f"{endpoint} takes the parameters {', '.join(names) or 'none'}, but {text}",
+            f"invalid arguments for {endpoint}: {text} (expected parameters: "
+            f"{', '.join(names) or 'none'})",
             details=[{"path": name, "message": problem} for name, problem in problems.items()],
         )
     end = max((names.index(name) + 1 for name in given), default=0)

@@ -161,12 +161,13 @@ def _show_written(written: Any, _: Arguments) -> Output:
         )
     if missing := written.get("missing"):
         yield StderrNotice(
-            f"warning: no response from {', '.join(missing)}, so the value wasn't validated there"
+            f"warning: no response from {', '.join(missing)}, so the value wasn't validated on "
+            "those nodes"
         )
     for error in written.get("errors", ()):
         yield StderrNotice(
-            "warning: running services reject this value and keep the last valid one "
-            f"({error['path']}: {error['message']})"
+            "warning: running services reject this value and will continue to use the last valid "
+            f"one ({error['path']}: {error['message']})"
         )
 
 
@@ -313,8 +314,8 @@ async def diff(
     def lines(version: int) -> list[str]:
         if version not in values:
             raise RejectedError(
-                f"config {path!r} has no version {version} in its history; `microos config "
-                "history` lists the available versions"
+                f"config {path!r} has no version {version} in the retained history; "
+                "`microos config history` lists the available versions"
             )
         encoded = msgspec.json.encode(to_jsonable(values[version]), order="sorted").decode()
         return [] if values[version] is None else msgspec.json.format(encoded).splitlines()

@@ -231,7 +231,7 @@ async def delete(
 @operation(
     "db.deregister",
     scope="db:write",
-    confirm="the name {database} will be released for a different database",
+    confirm="the name {database} will be released for reuse by another database",
     show="database {database} deregistered",
 )
 async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:

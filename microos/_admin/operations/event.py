@@ -343,7 +343,7 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
     "event.retention",
     scope="event:write",
     http="PUT /retention",
-    confirm="events beyond the new limits will be deleted",
+    confirm="events that exceed the new retention limits will be deleted",
     confirm_if=lambda given: given["seconds"] is not None or given["size"] is not None,
     show=_show_retention,
 )

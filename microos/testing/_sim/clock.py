@@ -84,7 +84,9 @@ class SimulationClock(trio.abc.Clock):
             sim.advance(native)
         elif sim.failure is None:
             sim.fail(
-                "liveness", "deadlock", f"no task can ever run again: {self.describe_blocked()}"
+                "liveness",
+                "deadlock",
+                f"deadlock: all tasks are blocked: {self.describe_blocked()}",
             )
         else:
             sim.advance(sim.now + SECOND)

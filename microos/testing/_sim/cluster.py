@@ -215,7 +215,7 @@ class Cluster:
         """Receive a node's diagnostic event. The checkers in microos's own tests override this."""
 
     def _fail_on_timeout(self, within: float) -> None:
-        self._sim.fail("liveness", "scenario", f"the scenario did not end within {within:g} s")
+        self._sim.fail("liveness", "scenario", f"the scenario did not finish within {within:g} s")
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
@@ -236,7 +236,7 @@ class Cluster:
 
     def __getitem__(self, number: int) -> Node:
         node = self._machines[number].node
-        assert node is not None, f"n{number} has not opened yet"
+        assert node is not None, f"node n{number} is not open yet"
         return node
 
     @property
@@ -330,7 +330,7 @@ class Cluster:
             for m in self._machines
             if m.running and m.node is not None and m.node.statistics().role == "leader"
         ]
-        assert leaders, "no running node is leader"
+        assert leaders, "no running node is the leader"
         return max(leaders, key=lambda number: self[number].statistics().raft_term)
 
     # Fault injection.
@@ -415,8 +415,8 @@ class Cluster:
         for number in chain(*groups):
             if number not in range(len(self._machines)):
                 raise ValueError(
-                    f"partition: expected machine numbers below {len(self._machines)}, "
-                    f"got {number!r}"
+                    f"partition: machine numbers must be less than {len(self._machines)}, got "
+                    f"{number!r}"
                 )
         for group, other in permutations(groups, 2):
             for a, b in product(group, other):

@@ -89,5 +89,5 @@ class SimulatedProcess:
             self.sim.fail(
                 "exception",
                 self.name,
-                f"tasks of boot {self.boot} are still running {GRACE} ns after it ended",
+                f"tasks of boot {self.boot} are still running {GRACE} ns after the process exited",
             )

@@ -161,7 +161,11 @@ class Simulation:
         if now != second:
             self._storm = (now, self.executed)
         elif self.executed - started > self._events_per_second:
-            self.fail("storm", "events", f"more than {self._events_per_second} events in a second")
+            self.fail(
+                "storm",
+                "events",
+                f"exceeded the limit of {self._events_per_second} events per simulated second",
+            )
 
     # Random numbers.
 
