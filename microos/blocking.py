@@ -179,7 +179,7 @@ class LazyNode:
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
-            raise AttributeError(f"'Node' has no attribute {name!r}")
+            raise AttributeError(f"'Node' object has no attribute {name!r}")
         return getattr(self._opened(), name)
 
     def __dir__(self) -> list[str]:

@@ -1009,7 +1009,7 @@ def _validate_node(settings: Settings) -> Iterator[str]:
             yield f"{name}: {error}"
         else:
             if name == "seeds" and port == 0:
-                yield f"seeds: expected the port a node listens on, got {address!r}"
+                yield f"seeds: expected an address with a nonzero port, got {address!r}"
             elif name == "bind":
                 yield from _validate_bind(settings)
     if settings.secret is not None:
@@ -1018,15 +1018,21 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield from _validate_backend(settings.event.backend)
     for seed, count in Counter(settings.seeds).items():
         if count > 1:
-            yield f"seeds: expected each address once, got {seed!r} {count} times"
+            yield f"seeds: duplicate address {seed!r} (listed {count} times)"
     if len(settings.seeds) > _SEEDS_MAX:
         yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(settings.seeds)}"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
-        yield "bootstrap: `join` requires seeds to find the cluster; set seeds"
+        yield "bootstrap: `join` requires at least one seed address; set seeds"
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
-        yield "raft.observer: an observer needs nodes to follow; set seeds and remove data_dir"
+        yield (
+            "raft.observer: an observer requires at least one seed address; set seeds and remove "
+            "data_dir"
+        )
     if settings.bootstrap == "tokens" and settings.seeds:
-        yield "bootstrap: `tokens` creates a new cluster, which has no seeds; remove the seeds"
+        yield (
+            "bootstrap: `tokens` creates a new cluster and cannot be combined with seeds; remove "
+            "the seeds"
+        )
     if settings.join_token is not None:
         if settings.secret is not None:
             yield "secret: the join token already provides the cluster secret; remove this setting"
@@ -1059,14 +1065,14 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
             if host == "localhost"
             else f"use this machine's address, or 127.0.0.1:{port} for local connections only"
         )
-        yield f"bind: expected an IP address, got the name {host!r}; {advice}"
+        yield f"bind: expected an IP address, got the hostname {host!r}; {advice}"
         return
     if settings.advertise:
         yield from _validate_advertise(settings.advertise)
     elif ipaddress.ip_address(host).is_unspecified:
         yield (
-            f"bind: other nodes cannot connect to {host}; set advertise to an address of this "
-            f"machine, such as 10.0.0.5:{port}"
+            f"bind: other nodes cannot connect to {host}; set advertise to a routable address of "
+            f"this machine, such as 10.0.0.5:{port}"
         )
     if is_loopback(settings.bind):
         return
@@ -1075,13 +1081,13 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
     if settings.secret is None and not settings._uses_tokens:
         yield (
             f"bind: listening on the non-loopback address {host} requires a cluster secret; "
-            "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
-            "or bind 127.0.0.1"
+            "generate one with `microos keygen` and set MICROOS_SECRET on every node, or bind to "
+            "127.0.0.1"
         )
     if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
         yield (
-            f"cluster: listening on the non-loopback address {host} requires a cluster label, "
-            f"got the default {_DEFAULT_CLUSTER!r}; set cluster"
+            f"cluster: listening on the non-loopback address {host} requires a cluster label other "
+            f"than the default {_DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
         )
 
 
@@ -1092,8 +1098,8 @@ def _validate_advertise(text: str) -> Iterator[str]:
         is_usable = False
     if not is_usable:
         yield (
-            f"advertise: expected the IP address and port at which other nodes reach this one, "
-            f"got {text!r}; use the form 10.0.0.5:7946"
+            f"advertise: expected an IP address and port reachable from other nodes, got {text!r}; "
+            "use the form 10.0.0.5:7946"
         )
 
 
@@ -1154,7 +1160,11 @@ def _validate_timing(settings: Settings) -> Iterator[str]:
             ring.batch_window <= ring.batch_window_max,
             f"at most ring.batch_window_max = {ring.batch_window_max:g} s",
         ),
-        ("kv.drop_grace", kv.drop_grace >= 2 * kv.timeout, f"at least twice {kv.timeout:g} s"),
+        (
+            "kv.drop_grace",
+            kv.drop_grace >= 2 * kv.timeout,
+            f"at least twice kv.timeout = {kv.timeout:g} s",
+        ),
     )
     for name, holds, expected in relations:
         if not holds:

@@ -92,7 +92,9 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
 
     for bind in ("0.0.0.0:7946", "[::]:7946"):
         (message,) = validation_errors(bind=bind, **open_node)
-        assert "set advertise to an address of this machine, such as 10.0.0.5:7946" in message
+        assert (
+            "set advertise to a routable address of this machine, such as 10.0.0.5:7946" in message
+        )
         for address in ("10.0.0.5:0", "[2001:db8::5]:80"):
             Settings.load(None, {}, bind=bind, advertise=address, **open_node)
     for wrong in ("10.0.0.5", "0.0.0.0:1", "example.com:80", ":1"):
@@ -186,10 +188,10 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"name": "é" * 65}, "name: expected 0..128 bytes"),
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
         ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
-        ({"seeds": ["127.0.0.1:0"]}, "seeds: expected the port a node listens on"),
-        ({"seeds": ["a:1", "a:1"]}, "seeds: expected each address once, got 'a:1' 2 times"),
+        ({"seeds": ["127.0.0.1:0"]}, "seeds: expected an address with a nonzero port"),
+        ({"seeds": ["a:1", "a:1"]}, "seeds: duplicate address 'a:1' (listed 2 times)"),
         ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, got 65"),
-        ({"bootstrap": "join"}, "bootstrap: `join` requires seeds to find the cluster"),
+        ({"bootstrap": "join"}, "bootstrap: `join` requires at least one seed address"),
         ({"data_dir": 3}, "data_dir (argument): expected a path or None, got 3"),
     ],
 )
@@ -206,9 +208,9 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
     assert validation_errors(bind="10.0.0.5:7946") == (
         "bind: listening on the non-loopback address 10.0.0.5 requires a cluster secret; "
         "generate one with `microos keygen` and set MICROOS_SECRET on every node, "
-        "or bind 127.0.0.1",
-        "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label, "
-        "got the default 'local'; set cluster",
+        "or bind to 127.0.0.1",
+        "cluster: listening on the non-loopback address 10.0.0.5 requires a cluster label "
+        "other than the default 'local'; set `cluster` to a unique name",
     )
     assert len(validation_errors(bind="example.org:1", cluster="shop")) == 1
     assert len(validation_errors(bind="10.0.0.5:7946", secret=KEY)) == 1
@@ -218,8 +220,14 @@ def test_binding_off_loopback_needs_a_secret_and_a_label() -> None:
 @pytest.mark.parametrize(
     ("secret", "message"),
     [
-        ("hunter2", "expected 32 bytes as base64 or hex for key 1, got a string of 7 characters"),
-        (f"{KEY},", "expected 32 bytes as base64 or hex for key 2, got a string of 0 characters"),
+        (
+            "hunter2",
+            "key 1 must be 32 bytes encoded as base64 or hex, got a string of 7 characters",
+        ),
+        (
+            f"{KEY},",
+            "key 2 must be 32 bytes encoded as base64 or hex, got a string of 0 characters",
+        ),
         (f"{KEY}, {KEY}", "keys 1 and 2 have the same ID "),
         (",".join([KEY] * 9), "expected at most 8 keys, got 9"),
     ],

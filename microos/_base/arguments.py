@@ -24,4 +24,4 @@ def require_count(argument: str, value: object) -> None:
     if not isinstance(value, int):
         raise TypeError(f"{argument} must be an integer, got {type(value).__name__} {value!r}")
     if value < 0:
-        raise ValueError(f"{argument} must be 0 or more, got {value}")
+        raise ValueError(f"{argument} must be non-negative, got {value}")

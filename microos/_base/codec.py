@@ -58,7 +58,7 @@ class Decoder(Generic[T]):
         try:
             return self._decoder.decode(data)
         except DECODE_ERRORS as error:
-            raise RemoteProtocolError(f"expected {self._name}, got {error}") from error
+            raise RemoteProtocolError(f"cannot decode {self._name}: {error}") from error
 
 
 class BatchDecoder(Generic[T]):
@@ -91,7 +91,7 @@ class BatchDecoder(Generic[T]):
         try:
             parts = self._raw.decode(data)
         except DECODE_ERRORS as error:
-            raise RemoteProtocolError(f"expected an array of messages, got {error}") from error
+            raise RemoteProtocolError(f"cannot decode the message array: {error}") from error
         found: list[T] = []
         for part in parts:
             try:

@@ -66,7 +66,7 @@ def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> 
         or (isinstance(error, BaseExceptionGroup) and error.subgroup(Exception))
     ):
         if error is not failure:
-            error.add_note(f"the shutdown was also incomplete: {failure}")
+            error.add_note(f"in addition, the node did not shut down cleanly: {failure}")
     else:
         raise failure from error
 

@@ -143,7 +143,7 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
     try:
         return msgspec.convert(value, kind, strict=given.strict, dec_hook=_as_path)
     except msgspec.ValidationError:
-        found = "something else" if is_secret(kind) else repr(given.value)
+        found = "an invalid value (redacted)" if is_secret(kind) else repr(given.value)
         raise FieldValidationError(
             f"{name}{given.where}: expected {describe_type(kind)}, got {found}"
         ) from None

@@ -52,7 +52,8 @@ class ClosableIterator(Handle, Generic[T]):
     async def __aenter__(self) -> Self:
         if self._is_entered or self._is_closed:
             raise RuntimeError(
-                f"this {type(self).__name__} has already been entered or closed; create another one"
+                f"this {type(self).__name__} has already been entered or closed; create a new "
+                "instance"
             )
         await self._start()
         self._is_entered = True

@@ -271,10 +271,10 @@ def _requeue(
 def _deadline_error(update: _PendingUpdate[S], timeout: float) -> Exception:
     if update.is_applied:
         return UncertainError(
-            f"the update was sent but not acknowledged within {timeout:g} s; read the value to see "
-            "whether it was written"
+            f"the update was sent but not acknowledged within {timeout:g} s; read the value to "
+            "check whether the update was applied"
         )
     return UnavailableError(
-        f"nothing was written within {timeout:g} s: earlier updates or the replicas took too "
-        "long; try again later"
+        f"the update timed out after {timeout:g} s waiting for earlier updates or for the "
+        "replicas; nothing was written, so it is safe to retry"
     )

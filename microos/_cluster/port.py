@@ -29,9 +29,9 @@ async def bind(network: Network, address: Address) -> tuple[StreamListener, UdpS
         except OSError as error:
             if address.port == 0 and left:
                 continue
-            advice = "stop the process that uses the port, or choose another one with `bind`"
+            advice = "stop the process that is using the port, or set `bind` to a different port"
             if error.errno == errno.EADDRNOTAVAIL:
-                advice = "set `bind` to an address of this machine"
+                advice = "set `bind` to a local IP address"
             is_taken = error.errno == errno.EADDRINUSE
             reason = "the port is in use" if is_taken else error.strerror or error
             raise UnavailableError(

@@ -120,11 +120,14 @@ class NodeReadiness:
             problems.append(group.problem)
         if group is None or (local.never_holds_log and not is_ready):
             waiting = self._finder.seeds.waiting(local.address, seeds_ok=not problems)
-            return f"no cluster yet: {'; '.join([*problems, waiting])}"
+            return f"no cluster found yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:
-            return f"rejoining after its log was quarantined: {local.files.quarantined}"
+            return (
+                "rejoining the cluster after the Raft log was quarantined: "
+                f"{local.files.quarantined}"
+            )
         reason = "; ".join([*problems, group.reason()])
-        return reason if is_ready else f"not in the group yet: {reason}"
+        return reason if is_ready else f"still joining the Raft group: {reason}"
 
     def report_disk(self, diagnostic: DiskFull | DiskWritable) -> None:
         """Record and log whether the disk has enough space to create the Raft log."""

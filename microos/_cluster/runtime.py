@@ -84,7 +84,8 @@ def system(
             if counters["observe.failures"] == 1:
                 with suppress(Exception):  # A logging handler can raise too.
                     logging.getLogger("microos").exception(
-                        "observe(%r, %r) raised; further errors are only counted",
+                        "observe(%r, %r) raised an exception; further errors will be counted but "
+                        "not logged",
                         source,
                         diagnostic,
                     )

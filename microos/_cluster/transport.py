@@ -227,7 +227,8 @@ class NodeTransport:
         """Exit without announcing a departure, because the original process is still running."""
         await self._clock.sleep_until(self._clock.now() + DUPLICATE_EXIT_DELAY)
         raise StorageError(
-            f"the process at {original} has the same node ID and started earlier, so this process "
-            "is exiting; its data directory is probably a copy, so use an empty one",
+            f"duplicate node ID: an older process at {original} uses the same ID, so this process "
+            "is exiting; if the data directory was copied from another node, start with an empty "
+            "one",
             reason="locked",
         )

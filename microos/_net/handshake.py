@@ -218,7 +218,7 @@ class HandshakeConnection:
         channel, body = self._frames.popleft()
         if channel is not Channel.LINK:
             raise RemoteProtocolError(
-                f"expected a frame on channel LINK, got one on {channel.name}"
+                f"expected a frame on channel LINK, got channel {channel.name}"
             )
         return decode_link_message(body)
 

@@ -459,7 +459,7 @@ class LinkManager:
 
     def _start_dial(self, node_id: NodeId) -> Peer | None:
         """Start dialing a node, or return None if it can't be dialed right now."""
-        assert node_id != self.me().node_id, "a node does not link to itself"
+        assert node_id != self.me().node_id, "a node must not connect to itself"
         address = self.address_of(node_id)
         if address is None or self._nursery is None or self._leaving:
             return None

@@ -130,7 +130,7 @@ class SystemStream:
                     await trio.lowlevel.wait_writable(self._sock)
                     waited = True
                 except OSError as error:
-                    raise trio.BrokenResourceError(f"sending failed: {error}") from error
+                    raise trio.BrokenResourceError(f"send failed: {error}") from error
         if not waited:
             await trio.lowlevel.cancel_shielded_checkpoint()
 
@@ -151,7 +151,7 @@ class SystemStream:
             except BlockingIOError:
                 continue
             except OSError as error:
-                raise trio.BrokenResourceError(f"receiving failed: {error}") from error
+                raise trio.BrokenResourceError(f"receive failed: {error}") from error
 
     def is_stalled(self) -> bool:
         # TCP_USER_TIMEOUT wouldn't work here, because it also aborts a connection whose peer is
@@ -284,14 +284,14 @@ async def _connect(sock: socket.socket, to: Address) -> None:
         await trio.lowlevel.wait_writable(sock)
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code != 0:
-            raise OSError(code, f"connecting to {to} failed: {os.strerror(code)}") from None
+            raise OSError(code, f"cannot connect to {to}: {os.strerror(code)}") from None
     try:
         is_self_connection = sock.getsockname() == sock.getpeername()
     except OSError as error:
         raise ConnectionResetError(errno.ECONNRESET, f"{to} reset the connection") from error
     if is_self_connection:
         # TCP simultaneous open: the kernel picked the destination port as our local port.
-        raise ConnectionRefusedError(errno.ECONNREFUSED, f"nothing is listening at {to}")
+        raise ConnectionRefusedError(errno.ECONNREFUSED, f"connection to {to} refused")
 
 
 @contextmanager

@@ -262,7 +262,7 @@ def _verified_peer(peer: ssl.SSLObject, keyring: Keyring, label: str) -> tuple[s
 def _unauthenticated(error: Exception) -> DecryptionError:
     found = getattr(error, "verify_message", "") or getattr(error, "reason", "") or error
     return DecryptionError(
-        f"the peer isn't a node in this cluster ({found}); "
-        "check that both nodes have the same secret and label",
+        f"the peer isn't a node in this cluster ({found}); check that both nodes use the same "
+        "secret and cluster label",
         reason="unauthenticated",
     )

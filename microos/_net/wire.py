@@ -243,7 +243,8 @@ class FrameReader:
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
-                    f"expected a frame of 1..{limit} bytes on channel {number}, got {length}"
+                    f"invalid frame length {length} on channel {number}: must be between 1 and "
+                    f"{limit} bytes"
                 )
             end = start + limits.FRAME_HEADER + length
             if size < end:
@@ -268,5 +269,5 @@ def _unknown_channel(number: int, flags: int) -> tuple[None, int]:
         RemoteProtocolError: If the frame isn't marked as skippable.
     """
     if not flags & FLAG_SKIPPABLE:
-        raise RemoteProtocolError(f"expected a known channel, got {number}")
+        raise RemoteProtocolError(f"unknown channel {number}")
     return None, limits.FRAME_MAX

@@ -100,8 +100,8 @@ async def backup(
         node.telemetry.emit("node", BackupIncomplete(tuple(sorted(buckets.names))))
     elif not has_log:
         raise UnavailableError(
-            f"node {node.name!r} is an observer and doesn't hold the durable buckets; back up a "
-            "voter instead (`microos status` lists them)"
+            f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
+            "instead (`microos status` lists them)"
         )
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
@@ -113,8 +113,9 @@ async def backup(
                 size += len(chunks[-1])
             if size > limits.SNAPSHOT_MAX:
                 raise LimitError(
-                    f"the events exceed the backup limit of {limits.SNAPSHOT_MAX // limits.MIB} "
-                    "MiB; leave them out, or lower their retention (`microos event retention`)"
+                    "the event data exceeds the backup size limit of "
+                    f"{limits.SNAPSHOT_MAX // limits.MIB} MiB; exclude events from the backup, or "
+                    "reduce their retention with `microos event retention`"
                 )
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
@@ -137,7 +138,9 @@ async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
-        reason = "it is damaged; use a different backup" if error.reason == "damaged" else error
+        reason = (
+            "the file is corrupt; use a different backup" if error.reason == "damaged" else error
+        )
         raise RejectedError(
             f"the backup cannot be restored; nothing was changed: {reason}"
         ) from error
@@ -150,15 +153,15 @@ def _decode_backup(
     if not data.startswith(MAGIC):
         if node.keyring is None:
             raise DecryptionError(
-                "it is encrypted or damaged; start the nodes with the secret and cluster label "
-                "that the backup was taken with"
+                "the file is encrypted or corrupt; start the nodes with the secret and cluster "
+                "label that were used to create the backup"
             )
         try:
             data = node.keyring.decrypt_value(data)
         except DecryptionError as error:
             raise DecryptionError(
-                "it was encrypted with a different secret or cluster label; start the nodes with "
-                "the original secret and label"
+                "the file was encrypted with a different secret or cluster label; start the nodes "
+                "with the original secret and label"
             ) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     return mark, _decode_header(first), tuple(chunks)

@@ -226,10 +226,13 @@ class _CachedResults:
 
     def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:
         if not (name or hasattr(function, "__qualname__")):
-            raise TypeError(f"a {type(function).__name__} has no name; pass name= to `cached`")
+            raise TypeError(
+                f"cannot derive a cache name from a {type(function).__name__} object; pass name= "
+                "to `cached`"
+            )
         self.name = name or qualified_name(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(f"{self.name} is a generator, which can't be cached; return a list")
+            raise TypeError(f"cannot cache generator function {self.name}; return a list instead")
         namespace, self._suffix = (bytes(16), b"") if name else _namespace_of(function)
         self.prefix = b"cached:" + namespace
         """The common prefix of this function's keys."""
@@ -277,7 +280,7 @@ class _CachedResults:
             return self.prefix + fingerprint((bound.args, sorted(bound.kwargs.items())))
         except TypeError as error:
             raise TypeError(
-                f"{self.name}: an argument of a cached function cannot be part of a key: {error}"
+                f"{self.name}: cannot build a cache key from the arguments: {error}"
             ) from None
 
     @contextmanager

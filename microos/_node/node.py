@@ -523,12 +523,12 @@ class Node(Handle):
         if waiting:
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
-                "consumer group; wait longer, or check the warnings in the log"
+                "consumer group; increase the timeout, or check the log for warnings"
             )
         if missing := self._kernel.readiness.missing_data():
             raise NoQuorumError(
-                f"the node is not ready after {timeout:g} s: {missing}; wait longer, or run "
-                "`microos doctor`",
+                f"the node is not ready after {timeout:g} s: {missing}; increase the timeout, or "
+                "run `microos doctor`",
                 reason="replicas",
             )
 
@@ -634,7 +634,8 @@ class Node(Handle):
         log = self.event._log
         if log is None:
             raise RejectedError(
-                f"node {self.name!r} is a client and holds no data; use a member instead"
+                f"node {self.name!r} runs in client mode and stores no data; use a cluster member "
+                "instead"
             )
         return log
 

@@ -134,8 +134,9 @@ def opener(
     for service in services:
         if not isinstance(service, Service):
             raise TypeError(
-                f"microos.open expected services, got a value of type {type(service).__name__}; "
-                "pass each microos.Service separately, and settings as settings=..."
+                "microos.open() arguments must be microos.Service instances, got "
+                f"{type(service).__name__}; pass each service as a separate argument, and use "
+                "settings=... for settings"
             )
     given: dict[str, Any] = {"seeds": seeds} if seeds else {}
     if client:
@@ -185,7 +186,7 @@ async def _open_system(  # det: closed by its own `async with`
     if not trio.lowlevel.in_trio_run():
         raise RuntimeError(
             "microos.open must be called under trio; use microos.aio.open with asyncio or "
-            "microos.blocking.open in threads, or start the application with "
+            "microos.blocking.open in synchronous code, or start the application with "
             "trio.run(main)"
         )
     node = None
@@ -343,10 +344,15 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
             await node._auth.own_token.has_tried.wait()
     except NoQuorumError as error:
         if must_connect:
-            start = "run `microos-node`, or " if settings.seeds == (DEFAULT_NODE,) else ""
+            start = (
+                "start a local node with `microos-node`, or "
+                if settings.seeds == (DEFAULT_NODE,)
+                else ""
+            )
             raise NoMemberError(
-                f"this client could not find a cluster: {node._kernel.readiness.reason()}; "
-                f"{start}pass the addresses of its nodes as seeds=[...] or MICROOS_SEEDS",
+                f"the client could not find a cluster: {node._kernel.readiness.reason()}; "
+                f"{start}specify seed addresses with seeds=[...] or the MICROOS_SEEDS environment "
+                "variable",
                 reason="none_usable",
             ) from error
 

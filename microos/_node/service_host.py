@@ -41,7 +41,7 @@ class ServiceHost:
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
             "microos_handler_duration_seconds",
-            "Duration of the handlers of this node.",
+            "Handler execution time on this node.",
             "endpoint",
         )
         clock = kernel.runtime.clock

@@ -37,7 +37,7 @@ class LoopBlocked(msgspec.Struct, frozen=True):
     handler: str
     line: str
     """The source line that the handler was executing when last sampled, as `FILE:LINE`."""
-    advice: str = "define it with `def` so that it runs in a thread"
+    advice: str = "define the handler with `def` so that it runs in a worker thread"
 
 
 class BlockedLoopDetector:

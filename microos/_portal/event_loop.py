@@ -195,8 +195,8 @@ class AsyncioFrontEnd(FrontEnd):
         if asyncio.get_running_loop() is not self._loop:
             coroutine.close()
             raise RuntimeError(
-                "this node belongs to another event loop; open a node in this one, or use "
-                "microos.blocking in threads"
+                "this node is bound to a different event loop; open a node in the current event "
+                "loop, or use microos.blocking from other threads"
             )
         self._threads.check_thread(coroutine)
         ended = self._loop.create_future()
@@ -310,7 +310,7 @@ class _AsyncioCall:
             if _came_from_signal_handler(error):
                 self._is_cancelled_by_application = True
                 self._loop.call_soon(sys.exit, error.code)
-            raise RuntimeError(f"an application function raised {error!r}") from error
+            raise RuntimeError(f"an application callback raised {error!r}") from error
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
@@ -342,11 +342,11 @@ class _AsyncioCall:
     def result(self) -> Any:
         """Return the function's result, or raise its exception."""
         if self._task is None or self._task.cancelled():
-            raise RuntimeError("the application's event loop cancelled the function")
+            raise RuntimeError("the callback was cancelled by the application's event loop")
         error = self._task.exception()
         # Wrap any other `BaseException`, which would crash the node if it propagated.
         if error is not None and not isinstance(error, Exception):
-            raise RuntimeError(f"an application function raised {error!r}") from error
+            raise RuntimeError(f"an application callback raised {error!r}") from error
         return self._task.result()
 
 

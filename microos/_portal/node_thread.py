@@ -27,8 +27,8 @@ def check_system() -> None:
     if sys.platform == "linux" and not hasattr(select, "epoll"):
         raise SettingsError(
             [
-                "microos needs select.epoll, which gevent or eventlet has removed from this "
-                "process; use workers with threads (gunicorn -k gthread), or an asyncio server"
+                "microos requires select.epoll, which was removed by gevent or eventlet "
+                "monkey-patching; use threaded workers (gunicorn -k gthread) or an asyncio server"
             ]
         )
 

@@ -132,12 +132,13 @@ def interruption_error(state: str) -> MicroosError:
     """Return the error for a request that ended in `state` without a result."""
     if state is REJECTED:
         return NoQuorumError(
-            "the node has stopped, so the operation was not run; open a new node", reason="stopped"
+            "the node has stopped, so the operation was not executed; open a new node",
+            reason="stopped",
         )
     if state is CANCELLED:
         return UncertainError(
-            "cancelled because this handler's caller stopped waiting; the operation may have "
-            "taken effect",
+            "the operation was cancelled because the current handler's caller is no longer "
+            "waiting for a response; it may still have taken effect",
             reason="deadline",
         )
     return UncertainError(
@@ -210,8 +211,8 @@ class Portal:
         if self._process != forks.process:
             raise RuntimeError(
                 f"this object belongs to a node in process {self._process}, but is being used in "
-                f"{forks.process}; after a fork, get buckets, locks and config values again from "
-                "a node opened in the child, or from microos.blocking.lazy"
+                f"{forks.process}; after a fork, recreate buckets, locks and config values from a "
+                "node opened in the child process, or use microos.blocking.lazy"
             )
 
     def post(self, item: Item) -> None:

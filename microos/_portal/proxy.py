@@ -128,7 +128,9 @@ class ForeignIterator:
 
     def __aiter__(self) -> AsyncIterator[Any]:
         """Always raise. This method only exists so that the object is detected as a stream."""
-        raise TypeError("an iterator can only be passed to an endpoint that takes a stream")
+        raise TypeError(
+            "an iterator can only be passed to an endpoint that accepts a request stream"
+        )
 
 
 def to_application(value: Any, front_end: FrontEnd) -> Any:
@@ -147,7 +149,9 @@ class Proxy:
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
-            raise AttributeError(f"{type(self._handle).__name__!r} has no attribute {name!r}")
+            raise AttributeError(
+                f"{type(self._handle).__name__!r} object has no attribute {name!r}"
+            )
         self._front_end.check_process()
         value = getattr(self._handle, name)
         if isinstance(value, MethodType):
@@ -244,7 +248,7 @@ def attach_failure_note(block: RunningBlock, error: BaseException) -> None:
     except ShutdownError as failure:
         report_incomplete_shutdown(failure, error)
     except Exception as failure:
-        error.add_note(f"before that, the node's context manager exited with {failure!r}")
+        error.add_note(f"before this exception, the node's context manager raised {failure!r}")
 
 
 OnEntered = Callable[[Any, Callable[[], None]], None]

@@ -170,8 +170,9 @@ class _HandlerPool:
             if not was_stuck:
                 self._observe("node", ThreadsStuck(count))
             overloaded = OverloadedError(
-                f"not started: all {count} threads of this instance are running handlers that "
-                "have overrun their deadlines; add timeouts to their blocking calls",
+                f"the handler was not started: all {count} worker threads on this instance are "
+                "occupied by handlers that have exceeded their deadlines; add timeouts to "
+                "blocking calls in those handlers",
                 reason="shed",
             )
             raise mark_as_request_error(overloaded)
@@ -248,8 +249,8 @@ class BlockingFrontEnd(FrontEnd):
         try:
             if not ended.acquire(timeout=timeout):
                 raise UnavailableError(
-                    f"the node's event loop did not respond within {timeout:g} s because "
-                    "something is blocking it; see the node's log"
+                    f"the node's event loop is blocked and did not respond within {timeout:g} s; "
+                    "check the node's log for details"
                 )
         except BaseException:
             request.cancel()
@@ -352,7 +353,7 @@ async def _run_in_thread(
         except Exception as error:
             return None, error
         except BaseException as error:  # A `BaseException` would crash the node.
-            raise RuntimeError(f"a function in a thread raised {error!r}") from error
+            raise RuntimeError(f"a function running in a worker thread raised {error!r}") from error
 
     try:
         value, error = await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)
@@ -403,7 +404,9 @@ class ThreadBlock(HeldBlock):
                 del job.requests[held]
         if entered is None:
             held.result()
-            raise AssertionError("the block ended before it began, without an exception")
+            raise AssertionError(
+                "the context manager exited before it was entered, without raising an exception"
+            )
         if job is not None and job.is_abandoned:  # The cancellation may have raced with entry.
             held.cancel()
             self._updates.get()

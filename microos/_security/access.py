@@ -268,12 +268,12 @@ class CompiledPolicy:
             ):
                 return Decision(rule.allow, str(rule), rule)
         if public or scope is not None:
-            return Decision(True, "no rule matches, and the endpoint's declaration allows it")
+            return Decision(True, "no rule matches, and the endpoint's declaration permits access")
         if not has_rules:
             return Decision(True, "no rule covers this operation")
         if scopes is None and any(rule.allow for rule in matching):
-            return Decision(False, "no rule allows it without a token")
-        return Decision(False, "no rule allows it")
+            return Decision(False, "no rule allows unauthenticated access")
+        return Decision(False, "no rule allows this operation")
 
     def may_allow(self, resource: str, source: str) -> bool:
         """Return whether the rules would allow this request for at least one account."""
@@ -322,8 +322,8 @@ def check_resource(pattern: str) -> None:
         )
     if operation.startswith("config.") and "." in name:
         raise ValueError(
-            f"rules apply to a whole document, but {name!r} is a field; write "
-            f"{operation}/{name.partition('.')[0]}"
+            f"rules apply to entire documents, but {name!r} is a field; use "
+            f"{operation}/{name.partition('.')[0]} instead"
         )
 
 
@@ -379,8 +379,8 @@ class acting_as:
     def __enter__(self) -> None:
         if hasattr(self, "_token"):
             raise RuntimeError(
-                "an acting_as object can be entered only once, because its identity ends with its "
-                "block; call acting_as(identity) again for each block"
+                "an acting_as() context manager cannot be reused; call acting_as(identity) again "
+                "for each `with` block"
             )
         # Store this object in the context variable rather than the identity itself, so that `_end`
         # also takes effect in copied contexts.
@@ -516,7 +516,7 @@ class Authorizer:
         ):
             return True
         is_enforced = self.mode == "enforce"
-        reason = "no rule allows it for this service"
+        reason = "no rule allows this operation for this service"
         self._observe(AccessDenied(resource, "", source, reason, is_enforced))
         return not is_enforced
 
@@ -568,7 +568,7 @@ class Authorizer:
         scopes = None if identity is None else identity.scopes
         if scope is not None and (scopes is None or scope not in scopes):
             self._deny(
-                resource, source, identity, f"it needs the scope {scope!r}", token_error, scope
+                resource, source, identity, f"the scope {scope!r} is required", token_error, scope
             )
         if self.mode == "off":
             return
@@ -610,7 +610,7 @@ class Authorizer:
             self.check(resource, "", identity, scope=held)
         else:
             reason, is_enforced = (
-                f"it needs the scope {scope!r}",
+                f"the scope {scope!r} is required",
                 over_http or self.mode == "enforce",
             )
             self._deny(resource, "", identity, reason, token_error, scope, is_enforced=is_enforced)
@@ -637,10 +637,10 @@ class Authorizer:
             return
         is_application = "/" in resource and actor.get() is None
         if identity is None and not is_application:
-            setting = f"set auth.client_id and auth.client_secret of the service {source!r}, or "
+            setting = f"set auth.client_id and auth.client_secret for the service {source!r}, or "
             raise UnauthorizedError(
                 f"{resource}: {token_error or 'a token is required, but none was sent'}; "
-                f"{setting * bool(source)}get one with `microos token issue ACCOUNT`",
+                f"{setting * bool(source)}obtain a token with `microos token issue ACCOUNT`",
                 reason="unauthenticated",
                 refused=resource,
             )
@@ -648,13 +648,13 @@ class Authorizer:
         who = f"the account {name!r}" if name else service
         if scope is not None:
             raise UnauthorizedError(
-                f"{resource}: {who} may not do this: its token lacks the scope {scope!r}; ask an "
-                "administrator to grant it"
+                f"{resource}: {who} is not authorized: the token lacks the required scope "
+                f"{scope!r}; ask an administrator to grant it"
             )
         options = f" --account {name}" * bool(name) + f" --source {source}" * bool(source)
         raise UnauthorizedError(
-            f"{resource}: {who} may not do this; ask an administrator to grant access "
-            f"(`microos policy explain {resource}{options}`)"
+            f"{resource}: {who} is not authorized to perform this operation; ask an administrator "
+            f"to grant access (`microos policy explain {resource}{options}`)"
         )
 
     @staticmethod

@@ -83,7 +83,7 @@ class AuditTrail:
             self.append(entry.record())
             if self._entries[-1].digest != entry.digest:
                 raise RemoteProtocolError(
-                    f"the audit record of revision {entry.revision:#x} does not match its hash"
+                    f"hash mismatch in the audit record for revision {entry.revision:#x}"
                 )
 
     def append(self, record: AuditRecord) -> None:

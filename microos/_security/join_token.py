@@ -59,7 +59,7 @@ def parse_token(text: str) -> JoinToken:
         parse_address(token.address)
     except (ValueError, msgspec.MsgspecError):
         raise ValueError(
-            f"expected a join token, got a string of {len(text)} characters; create one with "
-            "`microos cluster token`"
+            f"invalid join token ({len(text)} characters); create a token with `microos cluster "
+            "token`"
         ) from None
     return token

@@ -74,8 +74,8 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
         first = position_of.setdefault(key_id(key), position)
         if first != position:
             raise ValueError(
-                f"keys {first} and {position} have the same ID {key_id(key)}; "
-                "remove one of them, or create another with `microos keygen`"
+                f"keys {first} and {position} have the same ID {key_id(key)}; remove one of them, "
+                "or generate a new key with `microos keygen`"
             )
     return keys
 
@@ -90,8 +90,8 @@ def _parse_key(text: str, position: int) -> bytes:
         key = b""
     if len(key) != limits.KEY_SIZE:
         raise ValueError(
-            f"expected {limits.KEY_SIZE} bytes as base64 or hex for key {position}, "
-            f"got a string of {len(text)} characters; create a key with `microos keygen`"
+            f"key {position} must be {limits.KEY_SIZE} bytes encoded as base64 or hex, got a "
+            f"string of {len(text)} characters; generate a key with `microos keygen`"
         )
     return key
 

@@ -86,14 +86,15 @@ async def load_identity(disk: Disk) -> DirectoryIdentity | None:
         identity = _decode_identity(data)
     except RemoteProtocolError as error:
         raise CorruptionError(
-            f"the file {IDENTITY} contains no valid identity: {error}; restore the file, or use an "
-            "empty data directory to start as a new node",
+            f"the file {IDENTITY} does not contain a valid node identity: {error}; restore the "
+            "file, or use an empty data directory to start as a new node",
             file=IDENTITY,
         ) from error
     if identity.format != FORMAT:
         raise StorageError(
-            f"the data directory has format {identity.format}, but this version of microos reads "
-            f"format {FORMAT}; run the version that wrote it, or use an empty data directory",
+            f"the data directory uses format version {identity.format}, but this release of "
+            f"microos only supports version {FORMAT}; run the release that created the directory, "
+            "or use an empty data directory",
             reason="foreign",
         )
     return identity
@@ -263,26 +264,27 @@ def storage_error(error: OSError, what: str) -> StorageError:
     if error.errno in (errno.EMFILE, errno.ENFILE):
         # As with a full disk, nothing was written and a retry may succeed.
         return StorageError(
-            f"too many files are open: {what} was not written; raise the limit (`ulimit -n`)",
+            f"cannot write {what}: too many open files; increase the file descriptor limit "
+            "(`ulimit -n`)",
             reason="full",
             file=what,
         )
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageError(
-            f"the disk is full: {what} was not written; free some disk space",
+            f"cannot write {what}: the disk is full; free up disk space",
             reason="full",
             file=what,
         )
     if isinstance(error, PermissionError):
         return StorageError(
-            f"{error.filename or what}: permission denied; all files in the data directory must "
-            "belong to the user who runs the node (`chown -R`)",
+            f"{error.filename or what}: permission denied; all files in the data directory must be "
+            "owned by the user who runs the node (`chown -R`)",
             reason="failed",
             file=what,
         )
     return StorageError(
-        f"the disk failed while accessing {what}: {error.strerror or error}; "
-        "writes not yet synced may be lost",
+        f"disk I/O error while accessing {what}: {error.strerror or error}; unsynced writes may be "
+        "lost",
         reason="failed",
         file=what,
     )

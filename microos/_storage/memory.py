@@ -91,7 +91,8 @@ class MemoryDisk:
         """
         if self._owner is not None:
             raise StorageError(
-                "the in-memory disk is in use by another process; stop it first", reason="locked"
+                "the in-memory disk is in use by another process; stop that process first",
+                reason="locked",
             )
         self._owner = MemoryHandle(self, predecessor_ended=self._was_killed)
         return self._owner
@@ -204,7 +205,7 @@ class MemoryHandle:
 
     def _require_attached(self) -> None:
         if self._memory_disk._owner is not self:
-            raise OSError(errno.EBADF, "the disk was closed, or its process has ended")
+            raise OSError(errno.EBADF, "the disk was closed, or its process has exited")
 
     def _require_space(self, name: str, more: int = 0) -> None:
         """Raise ENOSPC unless the disk has space for `more` additional bytes."""

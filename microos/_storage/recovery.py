@@ -185,9 +185,9 @@ def _check_owner(header: SegmentHeader, identity: DirectoryIdentity, name: str) 
     expected = (identity.node_id, identity.cluster.ljust(16, b"\0"), identity.epoch)
     if (header.node, header.cluster, header.epoch) != expected:
         raise StorageError(
-            f"expected the log of node {identity.node_id} in cluster {identity.cluster.hex()} "
-            f"epoch {identity.epoch}, got {name} of node {header.node} in cluster "
-            f"{header.cluster.hex()} epoch {header.epoch}; choose another data directory",
+            f"log file {name} belongs to node {header.node} (cluster {header.cluster.hex()}, epoch "
+            f"{header.epoch}), not to node {identity.node_id} (cluster {identity.cluster.hex()}, "
+            f"epoch {identity.epoch}); use a different data directory",
             reason="foreign",
             file=name,
         )

@@ -106,8 +106,8 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
         raise _corruption_error(name, 0, "a snapshot header")
     if version != VERSION:
         raise CorruptionError(
-            f"{name} has format {version}, but this version of microos reads format {VERSION}; "
-            "use the version that wrote it",
+            f"{name} uses format version {version}, but this release of microos only supports "
+            f"version {VERSION}; run the release that created the file",
             reason="foreign",
         )
     payloads = _payloads(data, name)
@@ -147,7 +147,7 @@ async def read_snapshot_bytes(disk: Disk, mark: SnapshotMark) -> bytes:
             return await read_file(disk, name)
         except FileNotFoundError as error:
             raise CorruptionError(
-                f"the Raft log refers to the snapshot {name}, which is missing", file=name
+                f"the snapshot {name} referenced by the Raft log is missing", file=name
             ) from error
 
 

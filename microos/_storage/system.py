@@ -262,7 +262,8 @@ def _lock(path: Path, directory: int) -> tuple[int, bool]:
         user = f"process {holder}" if holder else "another process"
         os.close(lock)
         raise StorageError(
-            f"data directory {path} is in use by {user}: stop it or choose another --data-dir",
+            f"data directory {path} is in use by {user}; stop that process or specify a different "
+            "--data-dir",
             reason="locked",
             path=str(path),
             holder=holder,
@@ -299,8 +300,8 @@ def _lock_fingerprint(lock: int) -> bytes:
 
 def _unusable(path: Path, error: OSError) -> StorageError:
     return StorageError(
-        f"data directory {path} cannot be used: {error.strerror}; "
-        "make it writable or choose another --data-dir",
+        f"data directory {path} cannot be used: {error.strerror}; make it writable or specify a "
+        "different --data-dir",
         reason="full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "failed",
         path=str(path),
     )

@@ -87,7 +87,7 @@ async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
     If the operation is interrupted, the next call resumes it, because the last segment isn't
     renamed until all other renames are durable.
     """
-    with wrap_os_errors("the log of an earlier epoch"):
+    with wrap_os_errors("the Raft log of an earlier epoch"):
         names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
         logs = [name for name in names if name.startswith(PREFIX)]
         if not logs:
@@ -156,7 +156,7 @@ class WriteAheadLog:
                 "the Raft log was quarantined but no new identity was saved; repeat the quarantine"
             )
         wal = WriteAheadLog(disk, identity, segment_bytes)
-        with wrap_os_errors("the log"):
+        with wrap_os_errors("the Raft log"):
             logs = [n for n in await disk.names() if n.startswith(PREFIX) and n.endswith(SUFFIX)]
             segments = {name: await read_file(disk, name) for name in logs}
             recovered = recover(segments, identity)
@@ -321,7 +321,8 @@ class WriteAheadLog:
         """Mark the WAL as failed if the block raises any error other than a full disk."""
         if self._failed:
             raise StorageError(
-                f"the log is closed because of an earlier error: {self._failed}; restart the node",
+                f"the write-ahead log is closed because of an earlier error: {self._failed}; "
+                "restart the node",
                 reason="failed",
             )
         try:
@@ -333,9 +334,9 @@ class WriteAheadLog:
         except OSError as error:
             # Even ENOSPC is fatal here. The segment was preallocated, so the error is unexpected
             # and leaves the file in an unknown state.
-            self._failed = f"the disk failed: {error.strerror or error}"
+            self._failed = f"disk I/O error: {error.strerror or error}"
             raise StorageError(
-                f"{self._failed}; writes not yet synced may be lost; restart the node",
+                f"{self._failed}; unsynced writes may be lost; restart the node",
                 reason="failed",
             ) from error
         except BaseException:
@@ -350,7 +351,7 @@ class WriteAheadLog:
         tail = recovered.tail
         if tail is None and any(name.startswith("snap-") for name in names):
             raise CorruptionError(
-                "the data directory has snapshots but no log; the WAL files were deleted"
+                "the data directory contains snapshots, but its write-ahead log files are missing"
             )
         for name in names:
             if name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX):

@@ -288,8 +288,9 @@ class Gossip:
         """
         if len(record) > limits.RECORD_MAX:
             raise LimitError(
-                f"the member record is {len(record)} bytes, but the limit is {limits.RECORD_MAX}; "
-                "announce fewer or smaller services",
+                f"member record size ({len(record)} bytes) exceeds the limit of "
+                f"{limits.RECORD_MAX} bytes; reduce the number of services or endpoints on this "
+                "node",
                 reason="size",
             )
         hash = record_hash(record, self._state.signer)
@@ -315,12 +316,13 @@ class Gossip:
         """
         if not 0 <= kind < STATE_KINDS:
             raise LimitError(
-                f"user state kind {kind} is out of range; use 0..{STATE_KINDS - 1}",
+                f"user state kind must be between 0 and {STATE_KINDS - 1}, got {kind}",
                 reason="count",
             )
         if len(body) > limits.USER_STATE_MAX:
             raise LimitError(
-                f"user state {kind} is {len(body)} bytes, but the limit is {limits.USER_STATE_MAX}",
+                f"user state {kind} ({len(body)} bytes) exceeds the size limit of "
+                f"{limits.USER_STATE_MAX} bytes",
                 reason="size",
             )
         version, old, _ = self._state.me.states.get(kind, (0, None, b""))
@@ -346,7 +348,8 @@ class Gossip:
         entry = self._state.table.entries.get(node_id)
         if entry is None or entry is self._state.me:
             raise RejectedError(
-                f"cannot forget node {node_id}: expected another known member; see `members`",
+                f"cannot forget node {node_id}: it is the local node or is not a known member; see "
+                "`members`",
                 reason="bad_request",
             )
         self._updates.on_update(
@@ -500,8 +503,8 @@ def _validate_local_member(me: LocalMember) -> None:
     name_size, labels_size = len(me.name.encode()), len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:
         raise LimitError(
-            f"the node name {me.name[:40]!r} is {name_size} bytes long; "
-            f"use 1 to {limits.NAME_LENGTH} bytes",
+            f"the node name must be 1 to {limits.NAME_LENGTH} bytes long, got {me.name[:40]!r} "
+            f"({name_size} bytes)",
             reason="size",
         )
     if labels_size > limits.LABEL_LENGTH or len(me.labels) > 64:

@@ -204,8 +204,8 @@ class CompositeMachine:
             return rejected(
                 "RejectedError",
                 "unknown_machine",
-                f"state machine {command.machine} is unknown to a node that runs an older "
-                "version of microos; upgrade all nodes",
+                f"state machine {command.machine} is not supported by nodes running an older "
+                "release of microos; upgrade all nodes",
             )
         outcome = machine.apply(SessionId(command.session), command.body, stamp)
         events.extend((command.machine, event) for event in outcome.events)

@@ -218,7 +218,7 @@ class RaftLog:
                 continue
             cut = None
             if own is not None:
-                assert entry.index > commit, f"entry {entry.index} is committed and conflicts"
+                assert entry.index > commit, f"entry {entry.index} conflicts with a committed entry"
                 cut = self._truncate(entry.index)
             self._extend(entries[position:])
             return cut
@@ -290,8 +290,8 @@ class RaftLog:
     def _extend(self, entries: Sequence[RaftEntry]) -> None:
         term, index = self.last_term, self.last_index
         for entry in entries:
-            assert entry.index == index + 1, "a log has no gaps"
-            assert entry.term >= max(term, 1), "terms never decrease along a log"
+            assert entry.index == index + 1, "log indexes must be contiguous"
+            assert entry.term >= max(term, 1), "log terms must be non-decreasing"
             term, index = entry.term, entry.index
             if entry.kind == EntryKind.CONFIGURATION and index > self._configurations[-1][0]:
                 self._configurations.append((index, decode_configuration(entry.data)))

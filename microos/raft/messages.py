@@ -265,7 +265,7 @@ def _check_append(message: AppendRequest) -> None:
         if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
         elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):
-            raise RemoteProtocolError(f"expected an entry of kind 0..2, got {entry.kind}")
+            raise RemoteProtocolError(f"unknown entry kind {entry.kind}")
 
 
 def check_mark(message: InstallSnapshot) -> None:
@@ -287,7 +287,8 @@ def check_mark(message: InstallSnapshot) -> None:
 def _check_configuration(configuration: Configuration) -> None:
     if not configuration.voters or not is_valid(configuration):
         raise RemoteProtocolError(
-            f"expected a configuration with voters and one role per node, got {configuration}"
+            "expected a configuration with at least one voter and exactly one role per node, got "
+            f"{configuration}"
         )
 
 

@@ -110,7 +110,7 @@ class PendingWrites:
         promises, self._new_promises = self._new_promises, []
         if not self.batches:
             assert all(node_id != id for node_id, _ in promises), (
-                "a member's own vote always needs a batch"
+                "a member's own vote must be part of a write batch"
             )
             return promises
         newest = self.batches[-1].number

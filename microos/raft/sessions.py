@@ -212,8 +212,8 @@ class SessionTable:
             return rejected(
                 "UncertainError",
                 "window",
-                f"the session already has {limits.SESSION_WINDOW} unacknowledged commands; "
-                "wait for their results",
+                f"the session has reached its limit of {limits.SESSION_WINDOW} unacknowledged "
+                "commands; wait for their results",
             )
         return None
 
@@ -335,5 +335,6 @@ def _expired(session: SessionId) -> bytes:
     return rejected(
         "UncertainError",
         "session_expired",
-        f"session {session:#x} has ended; the command may or may not have been applied",
+        f"session {session:#x} has expired or been closed; the command may or may not have been "
+        "applied",
     )

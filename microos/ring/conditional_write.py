@@ -286,8 +286,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self.context.finish(
                 self,
                 OverloadedError(
-                    "timed out waiting for earlier writes to the key; nothing was changed, so "
-                    "try again later"
+                    "timed out waiting for earlier writes to the key; no changes were made, so it "
+                    "is safe to retry"
                 ),
             )
 
@@ -295,7 +295,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
 def uncertain_error(cause: str = "") -> UncertainError:
     """Return the error for a write that may or may not have taken effect."""
     return UncertainError(
-        f"the conditional write was sent, but its outcome is unknown{cause}; read the key to check"
+        f"the conditional write was sent, but its outcome is unknown{cause}; read the key to check "
+        "whether the write was applied"
     )
 
 
@@ -306,7 +307,8 @@ def conflict(expected: int, found: int) -> ConflictError:
             f"the key already exists, with version {found}", reason="exists", version=found
         )
     return ConflictError(
-        f"expected the key to have version {expected}, got {found or 'no value'}; read it again",
+        f"version conflict: expected version {expected}, got {found or 'no value'}; re-read the "
+        "key and retry",
         reason="version" if found else "absent",
         version=found,
     )

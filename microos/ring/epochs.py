@@ -289,7 +289,8 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
         return RingCommandRejected(
             "ConflictError",
             "version",
-            f"expected ring epoch {state.number + 1}, got {command.number}; read the ring again",
+            f"expected ring epoch {state.number + 1}, got {command.number}; reload the ring state "
+            "and retry",
         )
     if state.paused:
         return _stale(f"the ring is paused ({state.paused})")
@@ -317,7 +318,7 @@ def _validate_proposal(state: RingState, command: ProposeRingEpoch) -> RingComma
     for member in members:
         incarnation, boot = state.newest.get(member.node_id, (member.incarnation, member.boot))
         if member.boot != boot and member.incarnation < incarnation:
-            return _stale(f"a newer boot of {member.node_id} is known")
+            return _stale(f"a newer incarnation of node {member.node_id} has been registered")
     return None
 
 
@@ -338,7 +339,9 @@ def _bad_request(needed: str) -> RingCommandRejected:
 
 
 def _stale(found: str) -> RingCommandRejected:
-    return RingCommandRejected("ConflictError", "version", f"{found}; read the ring again")
+    return RingCommandRejected(
+        "ConflictError", "version", f"{found}; reload the ring state and retry"
+    )
 
 
 def _propose(

@@ -238,7 +238,9 @@ class GetOperation(RingOperation, eq=False):
 
     def _fail(self, now: float) -> None:
         if self._full:
-            message = f"the key's replicas differ and can't be repaired, because {OWNERS_FULL}"
+            message = (
+                f"the key's replicas have diverged, and read repair failed because {OWNERS_FULL}"
+            )
             self.context.finish(self, NoQuorumError(message, reason="replicas"))
         else:
             super()._fail(now)

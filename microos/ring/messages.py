@@ -380,8 +380,7 @@ def _check_versions(stamp: int, versions: Iterable[bytes]) -> None:
     for version in versions:
         if version >= too_high:
             raise RemoteProtocolError(
-                f"expected versions up to the sender's clock {stamp}, "
-                f"got {version[:VERSION_SIZE].hex()}"
+                f"version {version[:VERSION_SIZE].hex()} is ahead of the sender's clock ({stamp})"
             )
 
 

@@ -31,7 +31,9 @@ from microos.ring.version_clock import VersionClock
 RETRY_BACKOFF = Backoff(0.02, 0.5)
 """The delay before retrying a request to an owner."""
 
-OWNERS_FULL = "some of the key's owners are out of memory (delete other keys, or raise kv.memory)"
+OWNERS_FULL = (
+    "some of the key's replicas are out of memory (delete other keys or increase kv.memory)"
+)
 
 NO_VOTES = QuorumTracker(())
 """A placeholder quorum tracker that ignores all owners, used while an operation is backing off."""
@@ -266,7 +268,7 @@ class RingOperation(msgspec.Struct, eq=False):
         ring, context = self.context.ring, self.context
         if not ring.replica_sets[self.slot]:
             return NoQuorumError(
-                "the key has no owners because the ring hasn't formed yet; wait until the node "
+                "the key has no replicas because the ring hasn't formed yet; wait until the node "
                 "is ready",
                 reason="replicas",
             )
@@ -279,11 +281,11 @@ class RingOperation(msgspec.Struct, eq=False):
             if o not in dead and o not in decommissioned
         ]
         if dead:
-            advice = "restart the dead nodes, or remove them (`microos ring force-remove NODE`)"
+            advice = "restart the dead nodes, or remove them with `microos ring force-remove NODE`"
         elif silent:
-            advice = "check these nodes and the network between them"
+            advice = "check that these nodes are healthy and reachable"
         else:
-            advice = "try again soon, because the key's replicas are being replaced"
+            advice = "the key's replicas are being replaced, so try again shortly"
         kinds = {"dead": dead, "not responding": silent, "decommissioned": decommissioned}
         missing = "; ".join(
             f"{kind}: {', '.join(context.name_of(owner.node_id) for owner in found)}"
@@ -292,8 +294,8 @@ class RingOperation(msgspec.Struct, eq=False):
         )
         details = f" ({missing})" if missing else ""
         return NoQuorumError(
-            f"could not reach a majority of the {len(owners)} owners of slot {self.slot}{details}; "
-            f"{advice}",
+            f"could not reach a majority of the {len(owners)} replicas of slot "
+            f"{self.slot}{details}; {advice}",
             reason="replicas",
         )
 
@@ -302,12 +304,12 @@ def owners_full_error(entry: bytes) -> MicroosError:
     """Return the error for a write that no owner stored because all were out of memory."""
     if is_tombstone(entry):
         return OverloadedError(
-            "cannot record the deletion because the key's owners are out of memory; wait until "
-            "all of them are up, or raise kv.memory",
+            "cannot delete the key because its replicas are out of memory; wait until all "
+            "replicas are available, or increase kv.memory",
         )
     return LimitError(
-        "cannot store the value because the key's owners are out of memory; delete other keys, or "
-        "raise kv.memory",
+        "cannot store the value because the key's replicas are out of memory; delete other keys "
+        "or increase kv.memory",
         reason="quota",
     )
 

@@ -125,15 +125,16 @@ class PutOperation(RingOperation, eq=False, kw_only=True):
 
     def _fail(self, now: float) -> None:
         if self.was_sent or self._is_in_flight() or self._is_late:
-            advice = "retry the put with version="
+            advice = "retry put() with the version= argument"
             if self._is_late:
-                advice = "retry the put without version= if the value is missing"
+                advice = "retry put() without the version= argument if the value is missing"
             cause = f", because {OWNERS_FULL}" if self._full else ""
             self.context.finish(
                 self,
                 UncertainError(
-                    f"the write received too few acknowledgments ({self.acks}){cause}; "
-                    f"it may still take effect, so read the key or {advice}",
+                    f"the write was not confirmed by enough replicas ({self.acks} "
+                    f"acknowledged){cause}; it may still take effect, so read the key to check, or "
+                    f"{advice}",
                     acks=self.acks,
                     version=version_to_int(version_of(self.entry)),
                 ),

@@ -301,8 +301,8 @@ class CoordinatorDeduplicator:
 def coordinator_overloaded_error() -> OverloadedError:
     """Return the error for a coordinator that has no capacity for another request."""
     return OverloadedError(
-        f"the key's coordinator already has {limits.KV_RELAYED_MAX} conditional writes from other "
-        "nodes in progress; nothing was changed, so try again later"
+        f"the key's coordinator has reached its limit of {limits.KV_RELAYED_MAX} concurrent "
+        "forwarded conditional writes; no changes were made, so it is safe to retry"
     )
 
 

@@ -192,7 +192,7 @@ class Replica:
                 | WatchKeysRequest()
                 | PollKeysRequest()
             ):
-                raise AssertionError("StoreCore serves this request itself")
+                raise AssertionError("this request must be handled by StoreCore")
 
     def _respond(
         self, code: int, now: float, entry: bytes | None = None, promised: bytes = b""

@@ -208,14 +208,14 @@ class RpcConnection:
         budget_ms = int(remaining * 1000.0) if remaining < FOREVER else FOREVER_MS
         if budget_ms <= 0:
             raise UnavailableError(
-                f"cannot call {endpoint}: only {remaining:.4f} s remain until the deadline, and a "
-                "call needs at least 0.001 s; nothing was sent, so retry with a longer timeout",
+                f"cannot call {endpoint}: only {remaining:.4f} s remain until the deadline, and "
+                "the minimum is 0.001 s; the request was not sent, so retry with a longer timeout",
                 reason="deadline",
             )
         if len(endpoint) > limits.ENDPOINT_LENGTH:
             raise LimitError(
-                f"the endpoint name {endpoint[:40]!r}… has {len(endpoint)} characters; use at "
-                f"most {limits.ENDPOINT_LENGTH}"
+                f"the endpoint name {endpoint[:40]!r}… is too long ({len(endpoint)} characters; "
+                f"the limit is {limits.ENDPOINT_LENGTH})"
             )
         if len(body) > limits.RPC_BODY_MAX:
             raise _too_large(f"arguments of {endpoint}", len(body))
@@ -412,7 +412,7 @@ class RpcConnection:
         for id in self._pending:
             if id in self._untaken or id in self._queued_calls:
                 error: MicroosError = UnavailableError(
-                    "the connection was lost before the call was sent; retry",
+                    "the connection was lost before the call was sent; it is safe to retry",
                     reason="connection_lost",
                 )
             else:
@@ -480,7 +480,7 @@ class RpcConnection:
             elif id in not_sent:
                 self._remove_pending(id)
                 error = UnavailableError(
-                    "the deadline passed before the call was sent; retry with a longer timeout",
+                    "the deadline expired before the call was sent; retry with a longer timeout",
                     reason="deadline",
                 )
             else:
@@ -515,7 +515,7 @@ class RpcConnection:
         if id not in self._pending:
             return  # The call has already timed out or been cancelled.
         if id in self._partial_responses.bodies:
-            raise RemoteProtocolError(f"expected one response to call {id}, got a second")
+            raise RemoteProtocolError(f"duplicate response to call {id}")
         if frame.size:
             self._on_chunked_response(frame)
             return
@@ -551,7 +551,7 @@ class RpcConnection:
 
     def _on_failure(self, frame: FailureFrame) -> None:
         if frame.id in self._partial_responses.bodies:
-            raise RemoteProtocolError(f"expected one response to call {frame.id}, got a second")
+            raise RemoteProtocolError(f"duplicate response to call {frame.id}")
         if frame.reason == UNKNOWN_TOKEN:
             self._token_names.clear()
         if self._remove_pending(frame.id):
@@ -562,14 +562,12 @@ class RpcConnection:
     def _on_call(self, frame: CallFrame, now: float) -> None:
         id = frame.id
         if id in self._running or id in self._queued_responses:
-            raise RemoteProtocolError(
-                f"expected a new call, got call {id}, which is already running"
-            )
+            raise RemoteProtocolError(f"duplicate call ID {id}: the call is already in progress")
         lane = self._lanes.select(frame.endpoint, frame.flags)
         if lane.responses >= 2 * lane.slots:
             raise RemoteProtocolError(
-                f"expected at most {lane.slots} calls in flight, got {lane.responses} responses "
-                "that the caller has not read"
+                f"the caller exceeded the limit of {lane.slots} in-flight calls ({lane.responses} "
+                "unread responses)"
             )
         token = frame.token
         if token and not frame.size:
@@ -648,8 +646,8 @@ class RpcConnection:
         if frame.budget_ms == 0:
             return _expired(frame)
         return OverloadedError(
-            f"cannot start {frame.endpoint}: {lane.running} calls from this caller are already "
-            "running, which is the limit; make fewer concurrent calls",
+            f"cannot start {frame.endpoint}: the caller has reached its limit of {lane.running} "
+            "concurrent calls; reduce concurrency",
             reason="queue_full",
         )
 
@@ -797,8 +795,8 @@ def _overloaded(call: OutgoingMessage) -> OverloadedError:
     assert isinstance(call.header, CallFrame)
     return OverloadedError(
         f"{call.header.endpoint} was not started: the call timed out while queued behind earlier "
-        f"calls to the same node (at most {call.lane.slots} can be in flight); make fewer "
-        "concurrent calls or use a longer timeout",
+        f"calls to the same node (at most {call.lane.slots} can be in flight); reduce concurrency "
+        "or increase the timeout",
         reason="pending",
     )
 
@@ -813,7 +811,7 @@ def _unknown_token(endpoint: str) -> UnavailableError:
 
 def _expired(call: CallFrame) -> UnavailableError:
     return UnavailableError(
-        f"cannot start {call.endpoint}: its deadline has passed; retry with a longer timeout",
+        f"cannot start {call.endpoint}: the deadline has expired; retry with a longer timeout",
         reason="deadline",
     )
 
@@ -828,26 +826,24 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
         size = sum(len(text.encode()) for pair in metadata.items() for text in pair)
     except (AttributeError, UnicodeEncodeError) as error:
         raise RejectedError(
-            f"call metadata must consist of strings that can be encoded as UTF-8, got {metadata!r}",
+            f"call metadata keys and values must be UTF-8-encodable strings, got {metadata!r}",
             reason="bad_request",
         ) from error
     if len(metadata) > limits.RPC_METADATA_PAIRS or size > limits.RPC_METADATA_MAX:
         raise LimitError(
-            f"the call metadata has {len(metadata)} pairs and {size} bytes; use at most "
-            f"{limits.RPC_METADATA_PAIRS} pairs and {limits.RPC_METADATA_MAX} bytes"
+            f"the call metadata is too large ({len(metadata)} entries, {size} bytes); the limit is "
+            f"{limits.RPC_METADATA_PAIRS} entries and {limits.RPC_METADATA_MAX} bytes"
         )
     if any(len(key) > METADATA_KEY_CHARS for key in metadata):
-        raise LimitError(
-            f"a call metadata key is too long; use keys of at most {METADATA_KEY_CHARS} characters"
-        )
+        raise LimitError(f"call metadata keys must not exceed {METADATA_KEY_CHARS} characters")
     return dict(metadata)
 
 
 def _incomplete(call: CallFrame) -> UnavailableError:
     return UnavailableError(
-        f"cannot start {call.endpoint}: its deadline passed before all of its {call.size} bytes "
-        f"arrived, or nothing arrived for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; retry with a "
-        "longer timeout",
+        f"cannot start {call.endpoint}: the {call.size}-byte request was not fully received before "
+        f"the deadline, or the transfer stalled for {limits.RPC_REASSEMBLY_TIMEOUT:g} s; retry "
+        "with a longer timeout",
         reason="deadline",
     )
 
@@ -868,5 +864,5 @@ def _result_too_large(size: int) -> RemoteError:
 
 def _describe_loss(progress: ReassemblyStatus) -> str:
     if progress is ReassemblyStatus.FULL:
-        return f"partially received bodies already occupy {limits.RPC_REASSEMBLY_MAX} bytes"
+        return f"the reassembly buffer is full ({limits.RPC_REASSEMBLY_MAX} bytes)"
     return "a chunk was lost"

@@ -452,7 +452,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
         saved = await cluster[0].backup()
         old = cluster.machines[0]
         await assert_cannot_open(
-            cluster[0], old, "without join tokens", secret=secret, **FIRST_NODE
+            cluster[0], old, "does not use join tokens", secret=secret, **FIRST_NODE
         )
         await cluster.stop(0)
 
@@ -475,7 +475,7 @@ def test_a_backup_moves_a_cluster_to_join_tokens_and_back() -> None:
 
         saved, exported = await cluster[1].backup(), cluster[1].auth.cluster.secret()
         for old in cluster.machines[1:3]:
-            await assert_cannot_open(cluster[1], old, "with join tokens", secret=exported)
+            await assert_cannot_open(cluster[1], old, "that uses join tokens", secret=exported)
         cluster.start(4, seeds=(), secret=exported, bootstrap="solo")
         await cluster.wait_until(lambda: is_ready(cluster, 4), 10.0, "the third cluster was ready")
         await cluster[4].restore(saved)

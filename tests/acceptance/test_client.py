@@ -367,7 +367,7 @@ def test_a_client_never_bootstraps_and_reports_what_it_is_waiting_for() -> None:
         cluster.start(0, client=True, bootstrap="join", data_dir=None)
         await cluster.machines[0].opened.wait()
 
-        with pytest.raises(microos.NoQuorumError, match="no response; waiting for a cluster"):
+        with pytest.raises(microos.NoQuorumError, match="connection timed out; waiting to join"):
             await cluster[0].wait_ready(30.0)
 
     run_cluster(scenario, 3, seed=33, first=0)

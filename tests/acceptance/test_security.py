@@ -350,7 +350,7 @@ def test_binding_outside_loopback_requires_a_secret_and_a_cluster_label(bind: st
         Settings.load(None, {}, bind=bind, cluster="shop")
 
     Settings.load(None, {}, bind=bind, cluster="shop", secret=A, advertise="10.0.0.5:0")
-    with pytest.raises(SettingsError, match="found the default 'local'; set cluster"):
+    with pytest.raises(SettingsError, match="the default 'local'; set `cluster`"):
         Settings.load(None, {}, bind=bind, secret=A)
 
 

@@ -256,7 +256,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
         node = cluster[0]
         sizes = []
-        with pytest.raises(RemoteError, match=r"feed\.grow: a stream item is 168"):
+        with pytest.raises(RemoteError, match=r"feed\.grow: stream item size \(168"):
             async for body in node.call(feed.grow, [5, limits.STREAM_ITEM_MAX]):
                 sizes.append(len(body))
         assert sizes == [5]
@@ -264,7 +264,7 @@ def test_item_above_the_limit_ends_only_its_stream() -> None:
         async def bodies() -> AsyncIterator[bytes]:
             yield bytes(limits.STREAM_ITEM_MAX)
 
-        with pytest.raises(LimitError, match=r"feed\.echo: a stream item is"):
+        with pytest.raises(LimitError, match=r"feed\.echo: stream item size"):
             async for _ in node.call(feed.echo, bodies()):
                 pass
         assert await node.call(feed.total, 1, numbers(3)) == 4
@@ -282,7 +282,7 @@ def test_item_of_the_wrong_type_is_rejected_after_the_preceding_items() -> None:
 
         total = microos.remote("feed.total", returns=int)
         with pytest.raises(
-            RejectedError, match=r"feed\.total: .* declares .* int, but the caller.s item 2"
+            RejectedError, match=r"feed\.total: request stream item 2 .* declared type int"
         ):
             await node.call(total, 0, mixed())
         assert feed.received[0] == 1
@@ -303,7 +303,9 @@ def test_reader_that_stops_reading_ends_its_stream_with_an_error() -> None:
             await anext(lines)
             await cluster.sleep(30.0)
             assert feed.ended == ["count"]
-            with pytest.raises(UncertainError, match=r"feed\.count: .* has read no item for"):
+            with pytest.raises(
+                UncertainError, match=r"feed\.count: .* has not read from the stream"
+            ):
                 async for _ in lines:
                     pass
 
@@ -404,7 +406,7 @@ def test_shielded_handler_learns_that_its_call_was_cancelled() -> None:
 
 def test_invalid_response_metadata_fails_only_its_call() -> None:
     async def scenario(cluster: Cluster, feed: Feed) -> None:
-        with pytest.raises(RemoteError, match="call metadata must consist of strings"):
+        with pytest.raises(RemoteError, match=r"metadata keys and values must be .* strings"):
             await cluster[0].call(feed.annotate)
         assert await cluster[0].call(feed.total, 1, numbers(3)) == 4
 

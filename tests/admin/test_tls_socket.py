@@ -96,7 +96,7 @@ async def test_a_node_without_a_secret_rejects_tls() -> None:
 
 
 async def test_an_invalid_secret_is_a_settings_error() -> None:
-    with pytest.raises(SettingsError, match="secret: expected 32 bytes as base64 or hex"):
+    with pytest.raises(SettingsError, match="secret: key 1 must be 32 bytes encoded as base64"):
         await against(lambda client: client.call("members"), secret="hunter2")
 
 

@@ -40,10 +40,10 @@ async def test_a_watch_can_be_entered_only_once() -> None:
     watch = watches.watch("a", lambda: 1)
     async with watch:
         assert len(watches) == 1
-        with pytest.raises(RuntimeError, match="another"):
+        with pytest.raises(RuntimeError, match="a new instance"):
             await watch.__aenter__()
     assert len(watches) == 0
-    with pytest.raises(RuntimeError, match="another"):
+    with pytest.raises(RuntimeError, match="a new instance"):
         await watch.__aenter__()
 
 

@@ -47,7 +47,7 @@ async def test_one_caller_loads_however_the_arguments_are_passed(app: App) -> No
     assert await app.gather(ask, ask, ask) == [1, 1, 1]
     assert await load(city="Oslo", unit="C") == 1
     assert [await load("Oslo", unit="F"), await load(1), await load(True)] == [2, 3, 4]
-    with pytest.raises(TypeError, match="cannot be part of a key"):
+    with pytest.raises(TypeError, match="cannot build a cache key"):
         await load(object())
 
 

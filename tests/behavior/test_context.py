@@ -112,7 +112,7 @@ def test_acting_as_rejects_reuse_instead_of_running_anonymously() -> None:
     with as_ann:
         pass
 
-    with pytest.raises(RuntimeError, match="only once"), as_ann:
+    with pytest.raises(RuntimeError, match="cannot be reused"), as_ann:
         pass
 
 

@@ -56,7 +56,7 @@ async def test_an_iterator_works_with_and_without_a_block(app: App) -> None:
 
         for closed in (plain, entered, unused):
             assert [item async for item in closed] == [], kind
-            with pytest.raises(RuntimeError, match="create another one"):
+            with pytest.raises(RuntimeError, match="create a new instance"):
                 async with closed:
                     pass
 

@@ -69,7 +69,7 @@ def test_an_invalid_secret_is_reported_without_showing_it(
 
     assert caught.value.code == 2
     error = capsys.readouterr().err
-    assert error.startswith("microos-node: secret: expected 32 bytes as base64 or hex")
+    assert error.startswith("microos-node: secret: key 1 must be 32 bytes encoded as base64 or hex")
     assert "hunter2" not in error
 
 

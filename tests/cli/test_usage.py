@@ -112,7 +112,8 @@ def test_binding_to_a_host_name_is_rejected_with_the_address_to_use(
 
     assert caught.value.code == 2
     assert capsys.readouterr().err == (
-        "microos-node: bind: expected an IP address, got the name 'localhost'; use 127.0.0.1:0\n"
+        "microos-node: bind: expected an IP address, got the hostname 'localhost'; "
+        "use 127.0.0.1:0\n"
     )
 
 

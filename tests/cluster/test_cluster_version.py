@@ -73,7 +73,7 @@ def test_a_node_that_is_too_old_for_the_log_exits_and_reports_why(
 
         reason = await cluster[0].wait_failed()
 
-        assert f"the cluster version is {NEXT_VERSION}" in reason
+        assert f"the cluster is at version {NEXT_VERSION}" in reason
         assert "upgrade this node" in reason
 
     install_next_version(monkeypatch)

@@ -278,7 +278,7 @@ async def test_an_update_that_always_conflicts_fails_at_its_deadline(
 
     started_at = trio.current_time()
     async with trio.open_nursery() as node:
-        with pytest.raises(UnavailableError, match="nothing was written within 3 s"):
+        with pytest.raises(UnavailableError, match=r"timed out after 3 s .* nothing was written"):
             await combiner(node).update("k", register, change, 3.0)
 
     assert trio.current_time() - started_at < 3.1 + CONFLICT_BACKOFF.maximum

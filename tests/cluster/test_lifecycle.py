@@ -635,7 +635,7 @@ def test_a_port_in_use_raises_an_error_that_names_the_remedy() -> None:
 
     assert said[0].reason == "bind"
     assert f"10.0.0.4:{PORT}" in str(said[0])
-    assert "choose another" in str(said[0])
+    assert "a different port" in str(said[0])
 
 
 def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
@@ -644,7 +644,7 @@ def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
         await cluster.sleep(120.0)
         alone = cluster[0].statistics()
         assert not alone.ready
-        assert "no cluster yet" in alone.reason
+        assert "no cluster found yet" in alone.reason
         assert all(seed in alone.reason for seed in cluster.seeds)
 
         cluster.start(1)
@@ -682,8 +682,7 @@ def test_a_single_name_as_seed_bootstraps_no_cluster() -> None:
         await cluster.sleep(30.0)
         assert not any(node.statistics().ready for node in cluster.nodes)
         assert all(
-            "with a single DNS name as its only seed" in n.statistics().reason
-            for n in cluster.nodes
+            "when the only seed is a DNS name" in n.statistics().reason for n in cluster.nodes
         )
 
         cluster.start(2, seeds=(f"nodes:{PORT}",), bootstrap="solo")
@@ -751,7 +750,7 @@ def test_call_errors_contain_node_names() -> None:
         there, here = cluster[1]._kernel.node_id, cluster[0]._kernel
         cluster.crash(1)
         await cluster.sleep(0.1)
-        with pytest.raises(UnavailableError, match="no link to n1 "):
+        with pytest.raises(UnavailableError, match="not connected to n1 "):
             await here.calls.attempt(there, "shop.price", b"", here.runtime.clock.now() + 1.0)
 
     run_cluster(scenario, 3, seed=1)

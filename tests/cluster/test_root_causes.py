@@ -66,10 +66,10 @@ def test_the_missing_voters_are_reported_until_they_return(seed: int) -> None:
         await cluster.sleep(30.0)
 
         reason = cluster[last].statistics().reason
-        assert "no majority: 2 of 3 voters are missing" in reason
+        assert "no quorum: 2 of 3 voters are unavailable" in reason
         assert all(each in reason for each in missing)
         assert logged(cluster, last, started_at) == [reason]
-        with pytest.raises(NoQuorumError, match="2 of 3 voters are missing"):
+        with pytest.raises(NoQuorumError, match="2 of 3 voters are unavailable"):
             await cluster[last].config.set("orders", 1, timeout=1.0)
 
         # After a restart, their names are known only from the survivor's files.
@@ -90,7 +90,7 @@ def test_the_missing_voters_are_reported_until_they_return(seed: int) -> None:
         else:
             await cluster.sleep(30.0)
             reason = cluster[last].statistics().reason
-            assert "the majority is lost: 2 of 3 voters have returned without their data" in reason
+            assert "quorum lost: 2 of 3 voters restarted without their data" in reason
             assert "run `microos-node recover`" in reason
             assert logged(cluster, last)[-1] == reason
             # The others don't bootstrap a second cluster.
@@ -111,8 +111,8 @@ def test_nodes_that_all_have_new_addresses_name_the_old_seeds() -> None:
         await cluster.sleep(30.0)
         for number in range(3):
             reason = cluster[number].statistics().reason
-            assert f"{', '.join(cluster.seeds)}: nothing is listening there" in reason
-            assert "2 of 3 voters are missing" in reason
+            assert f"{', '.join(cluster.seeds)}: connection refused" in reason
+            assert "2 of 3 voters are unavailable" in reason
             assert logged(cluster, number, started_at)[-1] == reason
 
     run_cluster(scenario, 3, seed=4)
@@ -237,7 +237,7 @@ def test_a_second_cluster_is_reported_by_both_or_not_created(seed: int) -> None:
             assert "run `microos-node recover`" in cluster[0].statistics().reason
             return
         assert sorted(named) == [(number, {old, clusters[1]}) for number in range(3)]
-        assert "belongs to another cluster" in cluster[0].statistics().reason
+        assert "belongs to a separately bootstrapped cluster" in cluster[0].statistics().reason
         assert cluster[1].statistics().reason == ""
         assert "n0 (" in cluster[1].statistics().other_clusters[0]
         assert [m.name for m in cluster[0].members()] == ["n0"]
@@ -274,7 +274,7 @@ def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
         cluster.start_soon(partial(copied.begin(cluster.hub).run, live))
         await cluster.wait_until(lambda: bool(said), 10.0, "the duplicate has exited")
 
-        assert f"the process at {original.ip}:{PORT} has the same node ID" in said[0]
+        assert f"an older process at {original.ip}:{PORT} uses the same ID" in said[0]
         await cluster.ready()
         await cluster[number].config.set("orders", 1)
         conflicts = {n.node: n.what for n in cluster.notes if isinstance(n.what, DuplicateNodeId)}

@@ -574,7 +574,7 @@ def test_forgotten_member_is_marked_as_left() -> None:
     node.forget(NodeId("a"), 0.2)
 
     assert state(node, "a").state is MemberState.LEFT
-    with pytest.raises(RejectedError, match="expected another known member"):
+    with pytest.raises(RejectedError, match="the local node or is not a known member"):
         node.forget(NodeId("nobody"), 0.3)
 
 

@@ -93,7 +93,7 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
         for node in (cluster[5], cluster[4]):
             assert len(node.kv._durable.machine) == 0
             assert await node.kv.buckets() == ["notes"]
-        with pytest.raises(microos.UnavailableError, match="doesn't hold the durable buckets"):
+        with pytest.raises(microos.UnavailableError, match="doesn't store durable buckets"):
             await cluster[5].backup()
 
         states = stock(cluster[4]).watch("book")

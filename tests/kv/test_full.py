@@ -34,7 +34,7 @@ def test_a_write_to_a_full_bucket_names_the_cause(roomy: int) -> None:
             partial(blobs.put_many, {"small": b"fits", "d": large}),
         ):
             began = cluster.now
-            with pytest.raises(expected, match=r"raise kv\.memory") as full:
+            with pytest.raises(expected, match=r"increase kv\.memory") as full:
                 await write()
             assert cluster.now - began < 1.0
 

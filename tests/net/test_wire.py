@@ -104,7 +104,7 @@ def test_channel_accepts_bodies_up_to_its_limit(channel: Channel) -> None:
     too_long = (limit + 1).to_bytes(4) + bytes([channel]) + b"\x00" * 7
 
     assert FrameReader().feed(wire.pack_frame(channel, body)) == [(channel, body)]
-    with pytest.raises(RemoteProtocolError, match=f"1..{limit}"):
+    with pytest.raises(RemoteProtocolError, match=f"between 1 and {limit}"):
         FrameReader().feed(too_long)
 
 

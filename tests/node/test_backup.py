@@ -74,7 +74,9 @@ def test_a_restore_that_times_out_is_not_reported_as_rejected() -> None:
         await node.config.set("orders", "saved")
         saved = await node.backup()
         await node.config.set("orders", "newer")
-        with pytest.raises(UncertainError, match="the state was replaced, but this node is not"):
+        with pytest.raises(
+            UncertainError, match="the cluster state was replaced, but this node is not"
+        ):
             await node.restore(saved, timeout=0.02)
         await cluster.ready()
         assert node.config.get("orders") == "saved"

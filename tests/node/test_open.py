@@ -48,7 +48,7 @@ def test_seeds_given_to_open_satisfy_a_setting_from_the_environment(
     ],
 )
 def test_an_argument_that_is_not_a_service_is_rejected(argument: object, found: str) -> None:
-    with pytest.raises(TypeError, match=f"expected services, got a value of type {found}; "):
+    with pytest.raises(TypeError, match=f"Service instances, got {found}; "):
         microos.open(cast(Any, argument))
 
 

@@ -119,7 +119,7 @@ def test_a_node_is_rejected_where_it_would_block_or_hang() -> None:
     async def call_in_another_loop() -> None:
         await call()  # type: ignore[misc]
 
-    with pytest.raises(RuntimeError, match="belongs to another event loop"):
+    with pytest.raises(RuntimeError, match="bound to a different event loop"):
         asyncio.run(call_in_another_loop())
 
 
@@ -200,7 +200,7 @@ def test_a_forked_process_keeps_neither_port_nor_data_directory() -> None:
     )
 
     assert "is being used in" in printed
-    assert "or from microos.blocking.lazy" in printed
+    assert "or use microos.blocking.lazy" in printed
     assert printed.splitlines()[-1].startswith("127.0.0.1:")
 
 

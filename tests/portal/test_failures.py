@@ -150,7 +150,7 @@ def test_handlers_that_never_return_are_reported(monkeypatch: pytest.MonkeyPatch
         for _ in range(2):
             with pytest.raises(microos.UncertainError):
                 node.call(hang, timeout=0.1)
-        while "all 2 threads of this instance" not in outcome():
+        while "all 2 worker threads on this instance" not in outcome():
             pass
         assert stuck == [ThreadsStuck(2)]
         may_end.set()

@@ -370,5 +370,5 @@ def test_a_process_without_epoll_names_the_alternatives(library: str, folder: Fo
 
     message = folder.run("python shop.py 2>&1 | tail -1")
 
-    assert message.startswith("microos.errors.SettingsError: microos needs select.epoll")
-    assert "use workers with threads (gunicorn -k gthread)" in message
+    assert message.startswith("microos.errors.SettingsError: microos requires select.epoll")
+    assert "use threaded workers (gunicorn -k gthread)" in message

@@ -136,7 +136,7 @@ def test_open_reports_an_aborted_handover_without_masking_an_error(
 
     text = log.read_text()
     assert "node.handover_incomplete feature=kv" in text
-    raised = "ValueError: the block failed\nthe shutdown was also incomplete: node"
+    raised = "ValueError: the block failed\nin addition, the node did not shut down cleanly: node"
     assert (raised if ending == "fails" else "microos.errors.ShutdownError: node") in text
     assert "because the shutdown was aborted" in text.splitlines()[-1]
 

@@ -338,8 +338,8 @@ def test_only_the_same_application_can_share_a_directory(machine: Machine) -> No
 
         fails("belongs to cluster 'local', not 'other'", stock, cluster="other")
         fails("a different cluster secret", stock, secret=SECRET)
-        fails(r"another application, with the services \['stock'\]", microos.Service("blog"))
-        fails("already opened a node there", stock)
+        fails(r"a different application \(services \['stock'\]", microos.Service("blog"))
+        fails("already opened a node in that directory", stock)
         daemon = run_node("--data-dir", str(data), "--bind", "127.0.0.1:0")
         assert daemon.returncode != 0
         assert f"is in use by process {holder.pid}" in daemon.stderr

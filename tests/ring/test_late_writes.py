@@ -38,4 +38,4 @@ def test_write_retried_after_its_key_may_have_been_deleted_is_uncertain(rejectio
 
     error = harness.done[number]
     assert isinstance(error, UncertainError)
-    assert "without version=" in str(error)
+    assert "without the version= argument" in str(error)

@@ -158,7 +158,7 @@ def test_write_that_all_owners_rejected_after_a_restart_had_no_effect() -> None:
         harness.respond(name, ReplicaCode.WRONG_BOOT)
 
     assert isinstance(harness.done[number], NoQuorumError)
-    assert "try again soon" in str(harness.done[number])
+    assert "try again shortly" in str(harness.done[number])
 
 
 @pytest.mark.parametrize("end", ["deadline", "down"])

@@ -130,7 +130,7 @@ def test_an_invalid_call_raises_and_sends_nothing() -> None:
     core = RpcConnection(count(1))
     ok: dict[str, Any] = {"deadline": 101.0, "now": 100.0}
 
-    with pytest.raises(UnavailableError, match="nothing was sent") as late:
+    with pytest.raises(UnavailableError, match="the request was not sent") as late:
         core.call("s.f", b"", deadline=100.0, now=100.0)
     with pytest.raises(UnavailableError):
         core.call("s.f", b"", deadline=100.0005, now=100.0)
@@ -204,7 +204,7 @@ def test_a_peer_that_calls_without_reading_its_responses_is_cut_off() -> None:
             core.receive(encode(CallFrame(id, "s.f", 1000, 1, None, 0, b"")), 100.0)
             core.respond(id, LONG, None)
 
-    with pytest.raises(RemoteProtocolError, match="has not read"):
+    with pytest.raises(RemoteProtocolError, match="unread responses"):
         flood()
 
 
@@ -607,7 +607,7 @@ def test_impossible_sequences_of_frames_violate_the_protocol(frames: list[Frame]
         core.receive(frame, 100.0)
     known = in_flight(core)
 
-    with pytest.raises(RemoteProtocolError, match="expected"):
+    with pytest.raises(RemoteProtocolError, match=r"expected|duplicate"):
         core.receive(last, 100.0)
 
     assert in_flight(core) == known
@@ -635,7 +635,7 @@ def test_errors_name_the_endpoint_and_a_remedy() -> None:
     frames = map(decode_frame, pair.b.core.take().frames)
     (failure,) = [frame for frame in frames if isinstance(frame, FailureFrame)]
     assert "s.f" in failure.message
-    assert "make fewer concurrent calls" in failure.message
+    assert "reduce concurrency" in failure.message
 
 
 # Tokens.

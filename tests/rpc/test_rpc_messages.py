@@ -116,7 +116,7 @@ def test_another_msgpack_library_preserves_random_frames(frame: CallFrame | Fail
     ],
 )
 def test_values_out_of_range_violate_the_protocol(wrong: list[Any]) -> None:
-    with pytest.raises(RemoteProtocolError, match="expected"):
+    with pytest.raises(RemoteProtocolError, match="cannot decode"):
         decode_frame(encode(wrong))
 
 

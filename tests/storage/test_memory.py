@@ -141,10 +141,10 @@ async def test_process_cannot_change_the_disk_after_a_crash() -> None:
         memory_disk.crash(random.Random(0))
 
     memory_disk.before = crash
-    with pytest.raises(OSError, match="process has ended"):
+    with pytest.raises(OSError, match="process has exited"):
         await file.write([b"y"], 0, sync=True)
     memory_disk.before = None
-    with pytest.raises(OSError, match="process has ended"):
+    with pytest.raises(OSError, match="process has exited"):
         await disk.names()
 
     assert memory_disk.durable() == {"a": b"x"}

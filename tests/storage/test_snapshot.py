@@ -40,7 +40,7 @@ def test_a_snapshot_of_another_format_is_rejected(monkeypatch: pytest.MonkeyPatc
         patch.setattr("microos._storage.snapshot.VERSION", 1)
         data = encode_snapshot(MARK, [b"state"])
 
-    with pytest.raises(CorruptionError, match="has format 1, but this version") as caught:
+    with pytest.raises(CorruptionError, match="format version 1, but this release") as caught:
         decode_snapshot(data)
     assert caught.value.reason == "foreign"
 
@@ -104,7 +104,7 @@ async def test_missing_snapshot_is_corruption() -> None:
     disk = MemoryDisk().attach()
     await write_snapshot(disk, MARK, CHUNKS)
 
-    with pytest.raises(CorruptionError, match="which is missing"):
+    with pytest.raises(CorruptionError, match="the Raft log is missing"):
         await read_snapshot(disk, mark_of(10, 3))
 
 

@@ -21,7 +21,7 @@ from microos.errors import StorageError
 async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     disk = await SystemDisk.acquire(tmp_path / "data")
 
-    with pytest.raises(StorageError, match=f"in use by process {os.getpid()}: stop it") as caught:
+    with pytest.raises(StorageError, match=f"in use by process {os.getpid()}; stop that") as caught:
         await SystemDisk.acquire(tmp_path / "data")
 
     assert caught.value.reason == "locked"

@@ -313,7 +313,7 @@ async def test_too_many_open_files_are_temporary() -> None:
     big = [persist(entry(1, n, b"x" * 3000), term=1) for n in range(1, 4)]
 
     hook.errors = {"open": errno.EMFILE}
-    with pytest.raises(StorageError, match=r"too many files are open.*; raise the limit") as caught:
+    with pytest.raises(StorageError, match=r"too many open files; increase the .* limit") as caught:
         for batch in big:
             await wal.write([batch])
     hook.errors = {}
@@ -504,7 +504,7 @@ async def test_missing_log_next_to_a_snapshot_is_corruption() -> None:
     await write_snapshot(memory_disk.attach(), mark_of(5, 1), [])
     memory_disk.kill()
 
-    with pytest.raises(CorruptionError, match="has snapshots but no log"):
+    with pytest.raises(CorruptionError, match=r"snapshots, but its .* log files are missing"):
         await opened(memory_disk.attach())
 
 
@@ -535,7 +535,7 @@ async def test_log_of_another_node_is_rejected(changed: dict[str, object]) -> No
     disk = memory_disk.attach()
     await opened(disk)
 
-    with pytest.raises(StorageError, match="expected the log of node") as caught:
+    with pytest.raises(StorageError, match=r"belongs to node .* not to node") as caught:
         await WriteAheadLog.open(disk, msgspec.structs.replace(IDENTITY, **changed))
 
     assert caught.value.reason == "foreign"

@@ -197,7 +197,7 @@ class AdmissionController:
         if len({current[node_id].key for node_id in found}) != 1:
             how_many = "several members are" if found else "no member is"
             raise ConflictError(
-                f"{how_many} called {name!r}; `microos cluster list` shows names and IDs",
+                f"{how_many} named {name!r}; run `microos cluster list` to see names and IDs",
                 reason="absent",
             )
         await self.rotate(timeout, found[0])
@@ -224,8 +224,8 @@ class AdmissionController:
             # Check on every attempt, because a concurrent request may have revoked a voter.
             if revoked and not self._keeps_majority(remaining.keys()):
                 raise UnavailableError(
-                    "the cluster would lose its majority of voters; first start the voters that "
-                    "are down, or wait until others have replaced them"
+                    "revoking this member would leave the cluster without a quorum; restart the "
+                    "unavailable voters first, or wait until they have been replaced"
                 )
             secrets = current.secrets
             if with_secret:
@@ -281,7 +281,9 @@ class AdmissionController:
             not isinstance(request, AdmissionRequest)
             or request.member.key[:32] != connection.certified_key
         ):
-            raise RemoteProtocolError("expected an admission request with the sender's own key")
+            raise RemoteProtocolError(
+                "the key in the admission request does not match the sender's key"
+            )
         member = request.member
         known = self.keys.members.get(member.node_id)
         if known is None or (request.token and known.key != member.key):

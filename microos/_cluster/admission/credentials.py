@@ -44,9 +44,10 @@ REJECTIONS = {
     "token_unknown": "the join token is unknown to this cluster, or has been discarded",
     "token_expired": "the join token has expired",
     "token_used": "the join token has already been used",
-    "revoked": "this node was revoked from the cluster; to admit the machine again, use an empty "
-    "data directory",
-    "identity": "another machine has this node's ID; use an empty data directory",
+    "revoked": "this node has been revoked; to rejoin the cluster, start with an empty data "
+    "directory",
+    "identity": "this node's ID is already registered to another machine; start with an empty data "
+    "directory",
     "full": "the cluster has reached its member limit",
     "unregistered": "this node is not a member of the cluster; use an empty data directory",
 }
@@ -99,12 +100,14 @@ async def obtain_credentials(
     saved = MemberCredentials(runtime.entropy(32)) if data is None else _decode_credentials(data)
     if saved.cluster.number:
         if settings.secret is not None and not settings._uses_tokens:
-            raise _mode_mismatch("with join tokens", "remove the secret")
+            raise _mode_mismatch("that uses join tokens", "remove the secret")
         return saved
     if not settings._uses_tokens:
         return None
     if is_member:
-        raise _mode_mismatch("without join tokens", "remove bootstrap=tokens or the join token")
+        raise _mode_mismatch(
+            "that does not use join tokens", "remove bootstrap=tokens or the join token"
+        )
     from microos._net.certificates import MemberKey
 
     # Persist the private key first, so that a retry after a lost response uses the same key.
@@ -132,8 +135,8 @@ async def obtain_credentials(
 
 def _mode_mismatch(mode: str, remedy: str) -> StorageError:
     return StorageError(
-        f"the data directory belongs to a cluster {mode}, and a cluster can't change its admission "
-        f"mode; {remedy}, or restore a backup into a new cluster with empty data directories",
+        f"the data directory belongs to a cluster {mode}, and the admission mode cannot be "
+        f"changed; {remedy}, or restore a backup into a new cluster with empty data directories",
         reason="foreign",
     )
 
@@ -167,16 +170,16 @@ async def request_admission(
             await connection.start_tls(tls_factory.dial(), runtime.clock)
             if connection.certified_key not in trusted:
                 raise UnauthorizedError(
-                    f"the node at {address} is not the one that issued the join token; "
-                    "create a new token with `microos cluster token`",
+                    f"the node at {address} did not issue this join token; create a new token with "
+                    "`microos cluster token`",
                     reason="unauthenticated",
                 )
             await connection.stream.send_all(link_frame(request))
             response = await connection.message()
     except (OSError, trio.BrokenResourceError, RemoteProtocolError) as error:
         raise UnavailableError(
-            f"the node at {address} did not admit this machine ({error}); check that it is "
-            "running and that its cluster uses join tokens"
+            f"the node at {address} did not admit this machine ({error}); check that the node is "
+            "running and that the cluster uses join tokens"
         ) from error
     finally:
         if connection is not None:
@@ -186,7 +189,9 @@ async def request_admission(
             return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)
-    raise UnavailableError(f"the node at {address} cannot admit this machine yet; try again")
+    raise UnavailableError(
+        f"the node at {address} is not ready to admit new members; try again later"
+    )
 
 
 def admission_tls(

@@ -42,7 +42,7 @@ def _decrypt_secrets(ciphertext: bytes, traffic: bytes, label: str) -> tuple[byt
     secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
     is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
     if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
-        raise DecryptionError("the decrypted stored-value secrets are malformed")
+        raise DecryptionError("the decrypted data encryption secrets are malformed")
     return secrets
 
 
@@ -110,7 +110,7 @@ class ClusterKeys:
             return False
         if not is_signed(member.key, announcement, proof):
             self._runtime.counters["admission.forged"] += 1
-            reason = "another node forged an announcement in this node's name"
+            reason = "the announcement has an invalid signature and may be forged"
             denial = AccessDenied("cluster.announce", "", member.name, reason, True)
             self._access_control.report_denial(denial)
             return False

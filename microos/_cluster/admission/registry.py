@@ -240,7 +240,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if member.node_id in self.members:
             raise _denial("identity", f"node {member.node_id} is registered with a different key")
         if not is_valid_address(member.address):
-            raise RejectedError("expected a valid address")
+            raise RejectedError("invalid member address")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
         current = [*self.members.values(), member]
         while len(current) > limits.REGISTERED_MAX or len(encode(current)) > limits.REGISTERED_SIZE:
@@ -257,7 +257,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         if not remaining:
             raise RejectedError("cannot revoke the last member of the cluster")
         if command.number != self.key_number + 1 or command.copies.keys() != remaining.keys():
-            raise ConflictError("the members have changed; try again")
+            raise ConflictError("the cluster membership changed concurrently; retry the operation")
         about = command.about
         if command.revoked:
             self.tokens.clear()  # The revoked member may have issued tokens for itself.

@@ -46,8 +46,8 @@ class WeightedSemaphore:
             if not granted.is_set() or self._clock.now() >= deadline:
                 self._timeouts += 1
                 raise OverloadedError(
-                    f"the operation was not started: it waited in this node's {self._name} queue "
-                    "until its deadline; run fewer operations concurrently or use a longer timeout",
+                    "the operation was not started: its deadline expired in this node's "
+                    f"{self._name} queue; reduce concurrency or increase the timeout",
                     reason="pending",
                 )
         except BaseException:

@@ -318,8 +318,8 @@ class CallDriver:
                 peer.connection.cancel(id)
                 pending.done(
                     UncertainError(
-                        f"{self._name_of(node_id)} died before it responded; the call may have "
-                        "run, so retry only if it is idempotent",
+                        f"{self._name_of(node_id)} failed before responding; the call may have "
+                        "been executed, so retry only if it is idempotent",
                         reason="connection_lost",
                     )
                 )
@@ -337,8 +337,8 @@ class CallDriver:
 
     def _unreachable(self, node_id: NodeId, reason: str) -> UnavailableError:
         return UnavailableError(
-            f"no link to {self._name_of(node_id)} ({reason}); nothing was sent, so it is safe to "
-            "retry on this or another node",
+            f"not connected to {self._name_of(node_id)} ({reason}); the request was not sent, so "
+            "it is safe to retry on this or another node",
             reason="connection_lost",
         )
 
@@ -479,7 +479,7 @@ class CallDriver:
         if not peer.linked:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
-            reason = "its address is unknown, or a recent connection attempt failed"
+            reason = "the peer's address is unknown, or a recent connection attempt failed"
             peer.connection.unsent(frame, self._unreachable(peer.node_id, reason))
 
     def _wake(self) -> None:
@@ -517,7 +517,8 @@ class CallDriver:
         handler = self._handlers.get(call.endpoint)
         if handler is None:
             unknown = RejectedError(
-                f"this node has no endpoint {call.endpoint!r}", reason="unknown_endpoint"
+                f"endpoint {call.endpoint!r} is not registered on this node",
+                reason="unknown_endpoint",
             )
             peer.connection.fail(call.id, unknown, None)
         else:
@@ -587,5 +588,5 @@ class CallDriver:
 
 def _caller_disconnected(id: int) -> UncertainError:
     return UncertainError(
-        f"call {id} was cancelled, so its stream has ended", reason="connection_lost"
+        f"the stream is closed because call {id} was cancelled", reason="connection_lost"
     )

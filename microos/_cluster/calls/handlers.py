@@ -156,7 +156,7 @@ class HandlerSupervisor:
         """Count a call that was rejected during shutdown, and return the error for it."""
         self.rejected_count += 1
         return UnavailableError(
-            f"{endpoint} was not started: the node is shutting down; call another instance",
+            f"{endpoint} was not started: the node is shutting down; retry on another instance",
             reason="draining",
         )
 

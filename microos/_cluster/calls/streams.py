@@ -122,8 +122,8 @@ class ItemSender:
         """Raise `LimitError` if an item is too large. This method is thread-safe."""
         if len(item) > limits.STREAM_ITEM_MAX:
             raise LimitError(
-                f"{self._endpoint}: a stream item is {len(item)} bytes, but the limit is "
-                f"{limits.STREAM_ITEM_MAX}; split it into smaller items"
+                f"{self._endpoint}: stream item size ({len(item)} bytes) exceeds the limit of "
+                f"{limits.STREAM_ITEM_MAX} bytes; split it into smaller items"
             )
 
     async def send(self, item: bytes) -> None:
@@ -169,8 +169,8 @@ class ItemSender:
             return self._encode_batch()  # The previous response was lost.
         if position != self._position + pending:
             raise RemoteProtocolError(
-                f"expected position {self._position} or {self._position + pending} in the stream, "
-                f"got {position}"
+                f"expected stream position {self._position} or {self._position + pending}, got "
+                f"{position}"
             )
         self._position = position
         self._sent = []
@@ -362,13 +362,12 @@ class ItemReceiver(Handle, Generic[T]):
         declared = type_name(self._of)
         if self._at_caller:
             return RemoteProtocolError(
-                f"{self._endpoint}: this caller declares the items as {declared}, but item "
-                f"{number} doesn't match: {error}; declare the type that the handler yields"
+                f"{self._endpoint}: stream item {number} does not match the declared type "
+                f"{declared}: {error}; declare the type that the handler yields"
             )
         rejection = RejectedError(
-            f"{self._endpoint}: the handler declares its stream's items as {declared}, but the "
-            f"caller's item {number} doesn't match: {error}; send items of the "
-            "declared type",
+            f"{self._endpoint}: request stream item {number} does not match the handler's declared "
+            f"type {declared}: {error}; send items of the declared type",
             reason="bad_request",
         )
         return mark_as_request_error(rejection)
@@ -402,7 +401,7 @@ class ItemReceiver(Handle, Generic[T]):
         elif isinstance(outcome, RejectedError):
             error = UncertainError(
                 f"{self._endpoint}: the stream was interrupted because its connection was lost; "
-                "the handler may have run, so retry the call only if it is idempotent",
+                "the handler may have been executed, so retry the call only if it is idempotent",
                 reason="connection_lost",
             )
             self._fail(error)
@@ -423,8 +422,8 @@ class ItemReceiver(Handle, Generic[T]):
         elif now - self._seen_at >= self._idle:
             reader = "caller" if self._at_caller else "handler"
             error = UncertainError(
-                f"{self._endpoint}: the call was aborted because the {reader} has read no item "
-                f"for {self._idle:g} s; read the stream faster, or increase rpc.idle",
+                f"{self._endpoint}: the call was aborted because the {reader} has not read from "
+                f"the stream for {self._idle:g} s; consume items faster or increase rpc.idle",
                 reason="idle",
             )
             self._end_call(error)

@@ -368,8 +368,8 @@ class RaftDriver:
         if cluster_version > CLUSTER_VERSION:
             self._end(
                 UnavailableError(
-                    f"the cluster version is {cluster_version}, but this release of microos only "
-                    f"supports {CLUSTER_VERSION}; upgrade this node"
+                    f"the cluster is at version {cluster_version}, but this release of microos "
+                    f"only supports versions up to {CLUSTER_VERSION}; upgrade this node"
                 )
             )
 
@@ -391,7 +391,7 @@ class RaftDriver:
         """Stop this member permanently after a storage failure or an unsupported upgrade."""
         reason = str(error)
         if self._machines.cluster_version <= CLUSTER_VERSION:
-            reason = f"the storage has failed; repair it and restart the node: {reason}"
+            reason = f"storage failure: {reason}; repair the disk and restart the node"
         self.storage.set_status("failed", reason)
         self.requests.wake_all()
         self._schedule_turn()

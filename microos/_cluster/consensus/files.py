@@ -100,8 +100,8 @@ class NodeFiles:
             await save_identity(runtime.disk, found)
         if found.label != label:
             raise StorageError(
-                f"the data directory belongs to cluster {found.label!r}, not {label!r}; change "
-                "the cluster setting or use another directory",
+                f"the data directory belongs to cluster {found.label!r}, not {label!r}; change the "
+                "cluster setting or use a different data directory",
                 reason="foreign",
             )
         return cls(runtime, found)

@@ -229,7 +229,7 @@ class MemberGroup:
 
     def _foreign_command(self, sender: NodeId) -> None:
         name = self._parts.members.gossip.name_of(sender)
-        reason = "the node sent a command in another node's session"
+        reason = "the node submitted a command using another node's session"
         self._parts.access_control.report_denial(
             AccessDenied("cluster.session", "", name, reason, True)
         )

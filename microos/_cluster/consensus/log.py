@@ -131,8 +131,8 @@ class ReplicatedLog:
             await self._local.runtime.loop.wait_responsive()
         if scope.cancelled_caught:
             raise UnavailableError(
-                "no lease was acquired, because this process's event loop is blocked; move "
-                "blocking calls to a thread",
+                "cannot acquire a lease while the application's event loop is blocked; move "
+                "blocking calls to a worker thread",
                 reason="deadline",
             )
         return await (await self.wait_joined(deadline)).sessions.get(ttl, deadline)
@@ -183,7 +183,7 @@ class ReplicatedLog:
             with self._clock.timeout_at(deadline):
                 await self.joined.wait()
         if self.group is None or not self.joined.is_set():
-            raise NoQuorumError(f"not sent: {self._explain()}")
+            raise NoQuorumError(f"the request was not sent: {self._explain()}")
         return self.group
 
     async def wait_member(self, deadline: float) -> MemberGroup:
@@ -191,8 +191,14 @@ class ReplicatedLog:
         group = await self.wait_joined(deadline)
         if not isinstance(group, MemberGroup):
             others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
-            advice = f"use one of these nodes: {others}" if others else "start a node that has one"
-            raise UnavailableError(f"node {self._local.name!r} has no replica of the log; {advice}")
+            advice = (
+                f"use one of these nodes: {others}"
+                if others
+                else "start a node that stores the Raft log"
+            )
+            raise UnavailableError(
+                f"node {self._local.name!r} does not store a replica of the Raft log; {advice}"
+            )
         return group
 
     # This node's role in the Raft group.
@@ -311,9 +317,9 @@ class ReplicatedLog:
         if self.cluster_version < cluster_version:
             older = ", ".join(self.members_below_version(cluster_version))
             raise UnavailableError(
-                f"{what} requires cluster version {cluster_version}, but the cluster is at "
+                f"{what} requires cluster version {cluster_version}, but the cluster is at version "
                 f"{self.cluster_version}; "
-                + (f"upgrade these nodes first: {older}" if older else "try again in a moment")
+                + (f"upgrade these nodes first: {older}" if older else "try again shortly")
             )
 
 

@@ -35,14 +35,14 @@ def explain_unavailability(
         return f"leader {known[leader].name if leader in known else leader} has not responded"
     if not configuration.voters:
         return (
-            "no leader has added this node yet; if this persists, run `microos status` on the "
-            "other nodes to see why"
+            "this node has not been added to the Raft group yet; if this persists, run `microos "
+            "status` on the other nodes to find the cause"
         )
     voters = all_voters(configuration)
     alive = [node_id for node_id, view in group.items() if view.state in ("alive", "suspect")]
     able = [node_id for node_id in alive if group[node_id].writable]
     if failure_tolerance(configuration, able) >= 0:
-        return f"no majority of the {len(voters)} voters has responded yet"
+        return f"waiting for a majority of the {len(voters)} voters to respond"
 
     def describe(nodes: Sequence[NodeId]) -> str:
         descriptions = []
@@ -63,15 +63,16 @@ def explain_unavailability(
     ]
     if failure_tolerance(configuration, set(voters) - set(replaced)) < 0:
         return (
-            f"the majority is lost: {len(replaced)} of {len(voters)} voters have returned without "
-            f"their data: {describe(replaced)}. Stop this node and run `microos-node recover`"
+            f"quorum lost: {len(replaced)} of {len(voters)} voters restarted without their data: "
+            f"{describe(replaced)}. Stop this node and run `microos-node recover`"
         )
     is_scaled_in = any(
         node_id in group and group[node_id].state == "stopped" for node_id in missing
     )
     return (
-        f"no majority: {len(missing)} of {len(voters)} voters are missing: {describe(missing)}. "
-        "Start them, or repair the network; if their addresses have changed, name one of them as a "
-        "seed; if their disks are lost, see `microos-node recover --help`"
+        f"no quorum: {len(missing)} of {len(voters)} voters are unavailable: {describe(missing)}. "
+        "Restart them or restore network connectivity; if their addresses have changed, add one "
+        "of the new addresses to the seeds; if their disks are lost, see `microos-node recover "
+        "--help`"
         + ("; to scale in, start them and remove each with `microos leave`" if is_scaled_in else "")
     )

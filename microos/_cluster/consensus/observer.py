@@ -259,7 +259,7 @@ class ClientGroup:
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
                 if not await self._wait_applied(decode_index(reply.body), deadline):
-                    raise UnavailableError("the member's updates are lagging")
+                    raise UnavailableError("the state stream from the member is lagging")
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
@@ -320,8 +320,8 @@ class ClientGroup:
     def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
             raise UnavailableError(
-                f"the cluster version is {self.machines.cluster_version}, but this "
-                f"release of microos only supports {CLUSTER_VERSION}; upgrade this node"
+                f"the cluster is at version {self.machines.cluster_version}, but this release of "
+                f"microos only supports versions up to {CLUSTER_VERSION}; upgrade this node"
             )
 
     def _pin_cluster(self) -> None:
@@ -383,13 +383,14 @@ class ClientGroup:
             if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                 if is_sent:
                     raise UncertainError(
-                        f"the command was sent, but no response arrived in time: {self.reason()}"
+                        "timed out waiting for a response after the command was sent: "
+                        f"{self.reason()}"
                     )
-                raise NoQuorumError(f"not sent: {self.reason()}")
+                raise NoQuorumError(f"the command was not sent: {self.reason()}")
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if not await self._wait_applied(committed.index, deadline):
             raise UncertainError(
-                "the command was committed, but this node has not received the new state in time"
+                "the command was committed, but this node timed out waiting for the updated state"
             )
         return committed.result
 
@@ -405,10 +406,14 @@ class ClientGroup:
                 break
             except (UnavailableError, UncertainError) as error:
                 if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
-                    raise NoQuorumError(f"not confirmed by a majority in time: {error}") from error
+                    raise NoQuorumError(
+                        f"timed out waiting for a quorum to confirm the read: {error}"
+                    ) from error
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if not await self._wait_applied(index, deadline):
-            raise NoQuorumError("this node has not received the latest state in time")
+            raise NoQuorumError(
+                "timed out waiting for this node to catch up with the cluster state"
+            )
         return index
 
     async def _call_member(self, endpoint: str, body: bytes, deadline: float) -> bytes:

@@ -105,7 +105,7 @@ class MemberQuery(Generic[Q, R]):
                 if now + RETRY_DELAY >= deadline:
                     reason = kernel.readiness.reason() or error
                     raise NoQuorumError(
-                        f"no member confirmed the read in time: {reason}"
+                        f"timed out waiting for a member to confirm the read: {reason}"
                     ) from error
                 if now >= until:
                     timeouts += 1
@@ -122,7 +122,9 @@ class MemberQuery(Generic[Q, R]):
         request = self._decode_request(call.body)
         with self._serving.open():
             return encode(await self._confirm_and_respond(request, call.deadline))
-        raise UnavailableError("this member is stopping; try another one", reason="draining")
+        raise UnavailableError(
+            "this member is shutting down; retry on another member", reason="draining"
+        )
 
     async def _interrupt(self, deadline: float) -> None:
         """Abort waiting queries so that their callers fail over and don't delay the shutdown."""

@@ -98,8 +98,8 @@ class RaftRequests:
         data = encode(command)
         if len(data) > limits.COMMAND_MAX:
             raise LimitError(
-                f"expected a command of at most {limits.COMMAND_MAX} bytes, got {len(data)}; "
-                "split it"
+                f"command size ({len(data)} bytes) exceeds the limit of {limits.COMMAND_MAX} "
+                "bytes; split it into smaller commands"
             )
         key = (command.session, command.sequence)
         await self.capacity.acquire(deadline)
@@ -119,15 +119,15 @@ class RaftRequests:
             return pending.result
         if pending.overloaded:
             raise OverloadedError(
-                f"the command was not sent: more than {self._settings.uncommitted_bytes_max} bytes "
-                "were uncommitted until its deadline; reduce write concurrency or use a longer "
-                "timeout"
+                "the command was not sent: it timed out while the backlog of uncommitted Raft "
+                f"entries exceeded {self._settings.uncommitted_bytes_max} bytes; reduce write "
+                "concurrency or increase the timeout"
             )
         if pending.sent:
             raise UncertainError(
-                f"the command was sent, but no response arrived in time: {self.reason()}"
+                f"timed out waiting for a response after the command was sent: {self.reason()}"
             )
-        raise NoQuorumError(f"not sent: {self.reason()}")
+        raise NoQuorumError(f"the command was not sent: {self.reason()}")
 
     async def barrier(self, deadline: float) -> Index:
         """Wait until all earlier commits are applied locally, and return the read index.
@@ -149,7 +149,7 @@ class RaftRequests:
             self.reads.pop(read.context, None)
         # `done` is also set on shutdown, possibly before the read index has been applied.
         if not done.is_set() or read.index is None or read.index > self._machines.applied:
-            raise NoQuorumError(f"not confirmed by a majority: {self.reason()}")
+            raise NoQuorumError(f"the read could not be confirmed by a quorum: {self.reason()}")
         return read.index
 
     def propose_as_leader(self, command: LogCommand) -> bool:

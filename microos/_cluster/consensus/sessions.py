@@ -96,8 +96,8 @@ class EventLoopHung(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "event_loop_hung")
 
     advice: str = (
-        "locks, leaderships and partitions aren't renewed until the event loop responds; move "
-        "blocking calls to a thread or a `def` handler"
+        "leases on locks, leader elections and partitions cannot be renewed while the event loop "
+        "is blocked; move blocking calls to a worker thread or a synchronous (`def`) handler"
     )
 
 
@@ -180,7 +180,7 @@ class SessionManager:
                     self._opened.set()
                 return session
         assert scope.cancelled_caught
-        raise NoQuorumError(f"no session could be opened in time: {self._consensus.reason()}")
+        raise NoQuorumError(f"timed out opening a session: {self._consensus.reason()}")
 
     def _shared_ttl(self, ttl: float) -> float:
         """Round `ttl` up if there are already too many distinct TTLs."""
@@ -195,8 +195,8 @@ class SessionManager:
     async def _open(self, ttl: float, deadline: float) -> NodeSession:
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
-                f"locks with {len(self._own)} different TTLs are held or awaited; use fewer "
-                "distinct TTLs"
+                f"too many distinct lock TTLs are in use on this node ({len(self._own)}); use the "
+                "same TTL for multiple locks"
             )
         sent = self._clock.now()
         nonce = self._runtime.random("sessions").randrange(1 << 62)
@@ -241,7 +241,7 @@ class SessionManager:
             with self._clock.timeout_at(deadline) as scope:
                 await session.freed.park()
             if scope.cancelled_caught:
-                raise NoQuorumError(f"not sent: {self._consensus.reason()}")
+                raise NoQuorumError(f"the command was not sent: {self._consensus.reason()}")
         sequence = session.begin()
         try:
             command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
@@ -249,7 +249,7 @@ class SessionManager:
                 return await self._submit(command, deadline)
             leader = self._consensus.leader or self._choose_forwarder()
             if leader is None:
-                raise NoQuorumError(f"not sent: {self._consensus.reason()}")
+                raise NoQuorumError(f"the command was not sent: {self._consensus.reason()}")
             return (await self._calls.attempt(leader, SUBMIT, encode(command), deadline)).body
         finally:
             session.finish(sequence)
@@ -268,8 +268,8 @@ class SessionManager:
                 if consensus is self._consensus:
                     if was_sent:
                         raise UncertainError(
-                            "the command was sent before this node's role changed, so it may still "
-                            f"commit, but it could not be confirmed: {error}"
+                            "this node's role changed after the command was sent; the command may "
+                            f"still be committed, but its outcome could not be confirmed: {error}"
                         ) from error
                     raise
             # This node's role changed. Retrying is safe, because commands are deduplicated.

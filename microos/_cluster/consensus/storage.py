@@ -127,8 +127,8 @@ class RaftStorage:
             )
         if self.status == "failed":
             raise UnavailableError(
-                "this node's storage has failed, so the node has left the Raft group; "
-                "repair the disk, then restart the node",
+                "this node left the Raft group after a storage failure; repair the disk and "
+                "restart the node",
                 reason="storage",
             )
 

@@ -120,8 +120,8 @@ class StateStreamer:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
         if len(self._streams) >= limits.STATE_STREAMS_MAX:
             raise OverloadedError(
-                f"this member is already streaming its state to {limits.STATE_STREAMS_MAX} "
-                "clients, which is the limit; try another member"
+                f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent state "
+                "streams; try another member"
             )
         follow = decode_feed_request(call.body)
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)

@@ -176,8 +176,8 @@ class EpochMonitor:
         if node_id not in voters:
             names = names_of(self._parts.members.all())
             raise RejectedError(
-                f"node {names[node_id]!r} is not a voter, and the other nodes only follow a "
-                "voter; use one of these nodes: "
+                f"node {names[node_id]!r} is not a voter, and only a voter can replace the cluster "
+                "state; use one of these nodes: "
                 + ", ".join(names.get(node, node) for node in voters)
             )
         machines.replace(chunks)
@@ -193,4 +193,6 @@ class EpochMonitor:
         try:
             await self._readiness.wait_ready(deadline - self._clock.now())
         except NoQuorumError as error:
-            raise UncertainError(f"the state was replaced, but this node is {error}") from error
+            raise UncertainError(
+                f"the cluster state was replaced, but this node is {error}"
+            ) from error

@@ -89,7 +89,7 @@ class ClusterFinder:
     def problems(self) -> list[str]:
         """Return a description of each known configuration problem that blocks the bootstrap."""
         return [
-            f"{sender} has different seeds ({', '.join(map(str, acceptors))}); "
+            f"{sender} is configured with different seeds ({', '.join(map(str, acceptors))}); "
             "configure the same seeds on all nodes"
             for sender, acceptors in self._differing.items()
         ]

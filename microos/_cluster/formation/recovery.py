@@ -72,7 +72,7 @@ async def recover(
     """
     if files.quarantined:
         raise StorageError(
-            f"this node's log is corrupt and was quarantined: {files.quarantined}; recover "
+            f"this node's Raft log is corrupt and was quarantined: {files.quarantined}; recover "
             "the cluster from another node, or restore a backup"
         )
     if log is None or not log.snapshot:

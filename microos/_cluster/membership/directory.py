@@ -106,7 +106,7 @@ class MemberDirectory:
         """
         if len(record) > limits.RECORD_MAX:
             raise LimitError(
-                f"expected a record of at most {limits.RECORD_MAX} bytes, got {len(record)}"
+                f"record size ({len(record)} bytes) exceeds the limit of {limits.RECORD_MAX} bytes"
             )
         self.gossip.update(lambda gossip, now: gossip.announce(record, now))
 

@@ -97,11 +97,11 @@ class SeedResolver:
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return the reasons why these seeds can't bootstrap a cluster."""
         if self._settings.bootstrap == "join" and self._addresses() == {me}:
-            return [f"the only seed {me} is this node itself; add another node as a seed"]
+            return [f"the only seed ({me}) is this node's own address; add another node as a seed"]
         if self._settings.bootstrap == "seeds" and self._has_single_dns_seed():
             return [
-                "a cluster cannot be created with a single DNS name as its only seed; start one "
-                "node with bootstrap=solo once"
+                "cannot bootstrap a cluster when the only seed is a DNS name; set bootstrap=solo "
+                "on one node for its first start"
             ]
         return []
 
@@ -112,51 +112,52 @@ class SeedResolver:
             case "ok" | "rejected:leave":
                 return ""
             case "refused":
-                return "nothing is listening there"
+                return "connection refused"
             case "reset" if self._settings.secret or self._settings._uses_tokens:
-                return "the node there has no cluster secret, or it is not a microos node"
+                return "the peer is not configured with a cluster secret, or is not a microos node"
             case "reset":
                 return "the peer closed the connection"
             case "timeout":
-                return "no response"
+                return "connection timed out"
             case "failed":
-                return "cannot be reached"
+                return "connection failed"
             case "rejected:name":
                 if attempt.holder == me:
                     return (
-                        f"the name {name!r} is still held by the previous process at this address"
+                        f"the node name {name!r} is still registered to the previous process at "
+                        "this address"
                     )
                 return (
-                    f"the name {name!r} is taken by the node at {attempt.holder}; "
-                    "choose another name"
+                    f"the node name {name!r} is already in use by the node at {attempt.holder}; "
+                    "choose a different name"
                 )
             case "rejected:cluster":
-                return f"the node there has a cluster label other than {label!r}"
+                return f"the peer's cluster label does not match {label!r}"
             case "rejected:unauthenticated":
                 return (
-                    "the node there has a different secret, or a cluster label other than "
-                    f"{label!r}, or it requires a join token"
+                    "authentication failed: the peer uses a different secret, uses a cluster "
+                    f"label other than {label!r}, or requires a join token"
                 )
             case "rejected:plain":
                 return (
-                    "the node there requires the cluster secret; set MICROOS_SECRET, or "
-                    "MICROOS_JOIN_TOKEN if its cluster uses join tokens"
+                    "the peer requires the cluster secret; set MICROOS_SECRET, or "
+                    "MICROOS_JOIN_TOKEN if the cluster uses join tokens"
                 )
             case "rejected:other_cluster":
                 return (
-                    "the node there belongs to another cluster, which was created separately; keep "
-                    "one of them: save the data of the other with `microos backup --stale`, and "
-                    "start its nodes with empty data directories"
+                    "the peer belongs to a separately bootstrapped cluster; choose one cluster to "
+                    "keep, back up the other with `microos backup --stale`, and restart that "
+                    "cluster's nodes with empty data directories"
                 )
             case "rejected:self":
                 return (
-                    "this is the node itself, or another node that uses the same `advertise` "
-                    "address or a copy of its data directory"
+                    "the address refers to this node, or to a node that uses the same `advertise` "
+                    "address or a copy of this node's data directory"
                 )
             case "rejected:foreign":
-                return "the process there is not a microos node"
+                return "the peer is not a microos node"
             case outcome:
-                return f"rejected this node ({outcome.removeprefix('rejected:')})"
+                return f"the peer rejected this node ({outcome.removeprefix('rejected:')})"
 
     def waiting(self, me: Address, *, seeds_ok: bool) -> str:
         """Describe what this node is waiting for before it can join or bootstrap a cluster.
@@ -167,13 +168,13 @@ class SeedResolver:
         """
         seeds = ", ".join(self._settings.seeds)
         if not seeds and self._settings.raft.observer:
-            return "waiting for the worker that holds the shared directory"
+            return "waiting for the worker that owns the shared data directory"
         if self._settings.bootstrap == "join" or self._has_single_dns_seed():
-            return f"waiting for a cluster at one of the seeds {seeds}"
+            return f"waiting to join an existing cluster through the seeds {seeds}"
         if seeds_ok and me not in self.acceptors():
             return (
-                f"waiting for the seeds {seeds} to create a cluster; this node is not one of them, "
-                "and all nodes need the same list"
+                f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
+                "so check that all nodes use the same seed list"
             )
         return f"waiting for a majority of the seeds {seeds}"
 

@@ -28,8 +28,8 @@ REPORT_INTERVAL = 5.0
 
 REMEDIES = {
     "stalled": "check the remaining nodes with `microos doctor`",
-    "timeout": "raise or unset shutdown.drain_timeout",
-    "aborted": "let the handover finish instead of stopping the node a second time",
+    "timeout": "increase or unset shutdown.drain_timeout",
+    "aborted": "let the handover finish instead of forcing the shutdown",
 }
 """The advice to include in a `ShutdownError`, keyed by its reason."""
 
@@ -117,7 +117,7 @@ class HandoverTracker:
             if not backlog.is_at_risk:
                 continue
             if not backlog.has_recipient:
-                cause = "no running node can take it over"
+                cause = "no running node is available to receive the data"
                 self._emit(InMemoryDataDropped(name, backlog.description, cause))
                 continue
             cause = self._explain(reason) + (f": {backlog.obstacle}" if backlog.obstacle else "")

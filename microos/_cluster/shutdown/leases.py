@@ -32,8 +32,8 @@ class GracePeriodExceeded(msgspec.Struct, frozen=True):
 
     leases: tuple[str, ...]
     advice: str = (
-        "these leases expire after their TTL instead of being released; make the code exit sooner, "
-        "or raise shutdown.grace_period"
+        "these leases were not released and will expire after their TTL; release them sooner "
+        "during shutdown, or increase shutdown.grace_period"
     )
 
 

@@ -138,7 +138,7 @@ class VoteHandover:
             return None
         return HandoverBacklog(
             remaining=1,
-            description="the Raft vote that the remaining nodes need for a majority",
+            description="the Raft vote that the remaining nodes need for a quorum",
             has_recipient=True,
         )
 

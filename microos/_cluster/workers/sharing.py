@@ -82,8 +82,8 @@ class DirectorySharing:
             await self._siblings.publish([own.local.address], own.node_id, is_observer=is_observer)
         except OSError as error:
             raise StorageError(
-                f"can't register this worker in {self._siblings.directory}: {error}; "
-                "make the directory writable, or free space on its disk",
+                f"can't register this worker in {self._siblings.directory}: {error}; make the "
+                "directory writable, or free up disk space",
                 reason="failed",
             ) from error
         own.tasks.spawn(partial(self._follow_siblings, own))

@@ -82,18 +82,18 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
         while a deployment rotates a secret or adds a service.
         """
         if other.network != self.network:
-            return "it runs on another machine or in another container"
+            return "that process runs on another machine or in another container"
         if other.cluster != self.cluster:
-            return f"it belongs to cluster {other.cluster!r}, not {self.cluster!r}"
+            return f"that process belongs to cluster {other.cluster!r}, not {self.cluster!r}"
         if not _overlap(other.secrets, self.secrets):
-            return "it has a different cluster secret"
+            return "that process uses a different cluster secret"
         if not _overlap(other.services, self.services):
             return (
-                f"it is a different application, with the services {list(other.services)} "
-                f"instead of {list(self.services)}"
+                f"that process runs a different application (services {list(other.services)}, "
+                f"expected {list(self.services)})"
             )
         if other.pid == self.pid:
-            return "this process has already opened a node there"
+            return "this process has already opened a node in that directory"
         return ""
 
 
@@ -215,8 +215,8 @@ class SiblingRegistry:
         if reason := self._own.conflict(other):
             raise StorageError(
                 f"data directory {self.directory} is in use by process {other.pid}, and {reason}; "
-                "only workers of one application can share it, so stop that process, choose "
-                "another data_dir, or connect with client=True",
+                "only workers of the same application can share a data directory, so stop that "
+                "process, choose a different data_dir, or connect with client=True",
                 reason="locked",
                 path=str(self.directory),
                 holder=str(other.pid),

@@ -159,7 +159,7 @@ async def test_arguments_that_stop_arriving_are_dropped_in_time(autojump_clock: 
             side.calls.link_up(side.other.node, BootId(1))
         with (
             trio.fail_after(limits.RPC_REASSEMBLY_TIMEOUT + 1.0),
-            pytest.raises(UnavailableError, match="nothing arrived for"),
+            pytest.raises(UnavailableError, match="the transfer stalled for"),
         ):
             await a.calls.attempt(b.node, "inline", b"x" * 2 * limits.RPC_CHUNK, inf)
         nursery.cancel_scope.cancel()

@@ -26,16 +26,28 @@ NEWCOMER = f"10.0.0.2:{PORT}"
 @pytest.mark.parametrize(
     ("secret", "changes", "problem"),
     [
-        (None, {"name": "n0"}, f"{SEED}: the name 'n0' is taken by the node at {SEED}; choose an"),
-        (None, {"seeds": (NOBODY,)}, f"{NOBODY}: nothing is listening there"),
-        (None, {"seeds": (SILENT,)}, f"{SILENT}: no response"),
+        (
+            None,
+            {"name": "n0"},
+            f"{SEED}: the node name 'n0' is already in use by the node at {SEED}; choose a",
+        ),
+        (None, {"seeds": (NOBODY,)}, f"{NOBODY}: connection refused"),
+        (None, {"seeds": (SILENT,)}, f"{SILENT}: connection timed out"),
         (None, {"seeds": (f"n9:{PORT}",)}, f"n9:{PORT} does not resolve to an address"),
-        (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed {NEWCOMER} is this"),
-        (None, {"cluster": "shop"}, f"{SEED}: the node there has a cluster label other than 'sho"),
-        (None, {"secret": KEY}, f"{SEED}: the node there has no cluster secret, or it is n"),
-        (KEY, {"secret": None}, f"{SEED}: the node there requires the cluster secret; set MICROO"),
-        (KEY, {"secret": OTHER}, f"{SEED}: the node there has a different secret, or a cluster l"),
-        (KEY, {"cluster": "shop"}, f"{SEED}: the node there has a different secret, or a cluster"),
+        (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed ({NEWCOMER}) is this"),
+        (None, {"cluster": "shop"}, f"{SEED}: the peer's cluster label does not match 'shop'"),
+        (None, {"secret": KEY}, f"{SEED}: the peer is not configured with a cluster secret"),
+        (KEY, {"secret": None}, f"{SEED}: the peer requires the cluster secret; set MICROO"),
+        (
+            KEY,
+            {"secret": OTHER},
+            f"{SEED}: authentication failed: the peer uses a different secret",
+        ),
+        (
+            KEY,
+            {"cluster": "shop"},
+            f"{SEED}: authentication failed: the peer uses a different secret",
+        ),
     ],
 )
 def test_the_reason_that_prevents_joining_is_reported_within_two_seconds(
@@ -67,8 +79,14 @@ def test_different_seeds_are_reported_by_both_nodes() -> None:
         await cluster.sleep(20.0)
 
         said = [node.statistics().reason for node in cluster.nodes]
-        assert f"{b} has different seeds ({a}, {b}, {c}); configure the same seeds" in said[0]
-        assert f"{a} has different seeds ({a}, {b}); configure the same seeds" in said[1]
+        assert (
+            f"{b} is configured with different seeds ({a}, {b}, {c}); configure the same seeds"
+            in said[0]
+        )
+        assert (
+            f"{a} is configured with different seeds ({a}, {b}); configure the same seeds"
+            in said[1]
+        )
 
     run_cluster(scenario, 3, seed=2, first=0)
 
@@ -81,7 +99,9 @@ def test_nodes_that_have_only_each_other_as_seeds_report_it() -> None:
 
         logged = [each.what.reason for each in cluster.notes if isinstance(each.what, NodeNotReady)]
         assert len(logged) == 3
-        assert all("this node is not one of them, and all nodes need the same" in w for w in logged)
+        assert all(
+            "this node is not a seed, so check that all nodes use the same" in w for w in logged
+        )
 
     run_cluster(scenario, 3, seed=3, first=0)
 
