@@ -168,7 +168,9 @@ def tokens() -> list[str]:
 
     return [
         measure("auth.verify", first, alone, 1.3, (200, 200)),
-        measure("auth.verify.cached", lambda: checker.known(token), alone, 0.01, (10_000, 200)),
+        measure(
+            "auth.verify.cached", lambda: checker.cached_identity(token), alone, 0.01, (10_000, 200)
+        ),
     ]
 
 

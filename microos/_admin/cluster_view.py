@@ -90,12 +90,18 @@ class TrafficSummary:
         traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.empty_series()
-        self.kinds = {kind: traffic.of(kind) for kind in ("rpc", "kv", "commit")}
-        self.services = traffic.by(lambda node, kind, name: callee(kind, name))
-        self.endpoints = traffic.by(lambda node, kind, name: name if callee(kind, name) else None)
-        handlers = traffic.by(lambda node, kind, name: (node, name) if kind == "handler" else None)
+        self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
+        self.services = traffic.group_by(lambda node, kind, name: callee(kind, name))
+        self.endpoints = traffic.group_by(
+            lambda node, kind, name: name if callee(kind, name) else None
+        )
+        handlers = traffic.group_by(
+            lambda node, kind, name: (node, name) if kind == "handler" else None
+        )
         self.handlers = {key: rates_of(series) for key, series in handlers.items()}
-        self.edges = [CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.by(edge).items()]
+        self.edges = [
+            CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.group_by(edge).items()
+        ]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
         self.failing: dict[str, CallStatistics] = {}
         """Recent call statistics for each service that is currently failing."""

@@ -136,7 +136,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     Args:
         timeout: Seconds after which a node is considered unresponsive.
     """
-    began = clock.wall()
+    started_at = clock.wall()
     usages = {usage.node: usage for usage in (await node.monitor.statistics(timeout=timeout)).nodes}
     ended = clock.wall()
     under_replicated, is_paused, last_error, memory = 0, False, "", 0.0
@@ -159,7 +159,11 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         if member.state is not MemberState.LEFT:
             usage = usages.get(member.name)
             # The remote node read its clock at some point between `began` and `ended`.
-            ahead = usage.time - min(max(usage.time, began), ended) if usage and usage.time else 0.0
+            ahead = (
+                usage.time - min(max(usage.time, started_at), ended)
+                if usage and usage.time
+                else 0.0
+            )
             nodes.append(
                 NodeSnapshot(
                     member.name,
@@ -171,7 +175,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
                     ahead,
                 )
             )
-    since = began - RECENT_WINDOW
+    since = started_at - RECENT_WINDOW
     lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
     logged = {(line.node, line.text): line for line in lines if line.time > since}
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
@@ -194,7 +198,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         tuple(line for (_, event), line in logged.items() if event in REPORTED_EVENTS),
         dict(starts),
         durable,
-        loss if loss is not None and began - loss.time < DATA_LOSS_WINDOW else None,
+        loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
     )
 
 

@@ -291,10 +291,10 @@ class ReplayWindows:
         else:
             # Clear the bitmap if the counter jumps past the window, because an arbitrarily large
             # shift could exhaust memory.
-            kept = taken << -age if -age < limits.REPLAY_WINDOW else 0
+            retained = taken << -age if -age < limits.REPLAY_WINDOW else 0
             # Reinsert at the end, so that active senders are evicted last.
             self._windows.pop(sender, None)
-            self._windows[sender] = (counter, kept & _WINDOW_MASK | 1)
+            self._windows[sender] = (counter, retained & _WINDOW_MASK | 1)
         return True
 
     def check(self) -> None:

@@ -368,9 +368,9 @@ def _after_power_loss(
             if outcome == 2:
                 return [_WriteOp(offset, data[: random.randrange(len(data) + 1)])]
             sectors = _sectors(offset, data)
-            kept: list[_WriteOp | _ResizeOp] = [s for s in sectors if random.random() < 0.5]
+            retained: list[_WriteOp | _ResizeOp] = [s for s in sectors if random.random() < 0.5]
             # The new file size may have been persisted even though the data was lost.
-            return [_WriteOp(offset + len(data), b""), *kept] if outcome == 4 else kept
+            return [_WriteOp(offset + len(data), b""), *retained] if outcome == 4 else retained
 
 
 def _sectors(offset: int, data: bytes) -> list[_WriteOp]:

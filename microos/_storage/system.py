@@ -208,7 +208,7 @@ class _DiskThread:
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            job.do()
+            job.run()
 
 
 class _DiskJob:
@@ -220,7 +220,7 @@ class _DiskJob:
         self._ended = trio.Event()
         self._outcome: outcome.Outcome[Any]
 
-    def do(self) -> None:
+    def run(self) -> None:
         """Run the function. This is called on the I/O thread."""
         self._outcome = outcome.capture(self._work)
         with suppress(trio.RunFinishedError):

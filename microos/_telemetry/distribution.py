@@ -38,7 +38,7 @@ class Distribution(msgspec.Struct, array_like=True):
     `Histogram`.
 
     Example:
-        >>> latency = microos.metrics.Distribution.of([0.1, 0.2, 0.3])
+        >>> latency = microos.metrics.Distribution.from_values([0.1, 0.2, 0.3])
         >>> latency.add(2.0)
         >>> latency.count, round(latency.quantile(0.5), 2)
         (4, 0.2)
@@ -54,7 +54,7 @@ class Distribution(msgspec.Struct, array_like=True):
     """The exact sum of all values."""
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Distribution:
+    def from_values(cls, values: Sequence[float]) -> Distribution:
         """Build a distribution from a sequence of values, which is faster than repeated `add`.
 
         Args:

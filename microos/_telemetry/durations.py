@@ -55,7 +55,7 @@ class SpanDurations(Histogram):
         for (name, error), durations in new.items():
             outcome = error or "ok"
             labels: Labels = (name, outcome) if self._has_names else (outcome,)
-            found = Distribution.of(durations)
+            found = Distribution.from_values(durations)
             # These series are only accessed from the node's thread, so no locking is required.
             self.labels(*labels)._distribution.merge(found)
             if labels not in self._recent and len(self._recent) < SERIES_MAX:

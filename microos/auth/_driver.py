@@ -53,7 +53,7 @@ class AuthDriver(Handle):
         self.issuer = TokenIssuer(kernel, settings, self.log, services)
         self.secrets = SecretChecker(kernel, self.log)
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
-        access.known, access.verify = self.issuer.tokens.known, self.issuer.verify
+        access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
         access.learn = self._sync_policy
         # Authorization rules can't be enforced without a cluster secret.
         access.is_known = kernel.settings.secret is None or kernel.local.has_state

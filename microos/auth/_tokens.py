@@ -187,7 +187,7 @@ class TokenCodec:
             )
         return token
 
-    def known(self, token: str) -> Identity | None:
+    def cached_identity(self, token: str) -> Identity | None:
         """Return a token's cached identity, if it is still valid. This takes about 0.3 µs."""
         identity = self._known.get(token)
         if identity is not None and identity.expires + LEEWAY > self._wall():
@@ -205,7 +205,7 @@ class TokenCodec:
             UnauthorizedError: If the token is invalid; the message says why.
             ImportError: If the `auth` extra is not installed.
         """
-        identity = self.known(token)
+        identity = self.cached_identity(token)
         if identity is not None:
             return identity
         claims = self._signed.get(token)

@@ -621,7 +621,7 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
         endpoints=service.endpoints,
         subscriptions=service.subscriptions,
         state="unreachable" if is_dead else member.state.name.lower(),
-        health="critical" if is_dead else health.of(service.name),
+        health="critical" if is_dead else health.for_service(service.name),
         zone=advert_of(member).zone,
     )
 

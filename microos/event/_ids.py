@@ -88,13 +88,13 @@ class IdWindow:
         number, hashed = _bucket_and_hash(topic, id)
         self._buckets.setdefault(number, bytearray()).extend(_entry.pack(hashed, position))
         self._count += 1
-        began, count = time, 0
+        started_at, count = time, 0
         if self._blocks:
             block = self._blocks[-1]
             if block.count < BLOCK_IDS and time - block.began < BLOCK_DURATION:
-                began, count = block.began, block.count
+                started_at, count = block.began, block.count
                 self._blocks.pop()
-        self._blocks.append(IdBlock(began, time, position, count + 1))
+        self._blocks.append(IdBlock(started_at, time, position, count + 1))
 
     def expire(self, now: int) -> None:
         """Expire the blocks that are older than `WINDOW`."""

@@ -192,7 +192,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
         self.closed = deque(state.closed)
         """The retained closed chunks, oldest first."""
         self.open = decode_chunk(state.open) if state.open else EventChunk()
-        self._began = state.began
+        self._started_at = state.began
         """The log time of the open chunk's first event, in microseconds."""
         self._times = state.times
         """The open chunk's lowest and highest event timestamps, in microseconds of Unix time."""
@@ -284,12 +284,13 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             chunk.size >= CHUNK_BYTES
             or len(chunk) >= limits.EVENTS_PER_CHUNK
             or (len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics)
-            or stamp.time - self._began >= self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
+            or stamp.time - self._started_at
+            >= self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
         ):
             self._close(stamp)
             chunk = self.open
         if not len(chunk):
-            self._began, self._times = stamp.time, (event.time, event.time)
+            self._started_at, self._times = stamp.time, (event.time, event.time)
         self._times = min(self._times[0], event.time), max(self._times[1], event.time)
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
         chunk.add(event.topic, stored)
@@ -374,7 +375,7 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             self.retention,
             tuple(self.closed),
             self.open.encode() if len(self.open) else b"",
-            self._began,
+            self._started_at,
             self._times,
             self._topics,
             self._ids.snapshot(),

@@ -225,8 +225,8 @@ class RedisLog:
         for data in records:
             record = decode_record(data)
             keys.append(f"{self._ids}:{record.topic}\0{record.id}" if record.id else self._stream)
-        kept = (WINDOW // 1000, limits.EVENT_RETENTION_SECONDS, limits.EVENT_RETENTION_BYTES)
-        return ("EVAL", PUBLISH, len(keys), *keys, *kept, *records)
+        retained = (WINDOW // 1000, limits.EVENT_RETENTION_SECONDS, limits.EVENT_RETENTION_BYTES)
+        return ("EVAL", PUBLISH, len(keys), *keys, *retained, *records)
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """See `EventStore`.

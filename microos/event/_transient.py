@@ -236,9 +236,9 @@ class MessageBus:
         else:
             # Don't start a new trace, because a tight publishing loop would evict request spans
             # from the span buffer.
-            began = recorder.now()
+            started_at = recorder.now()
             await self._send_to_all(topic, packed, receivers, b"")
-            self._durations.add(topic, "", recorder.now() - began)
+            self._durations.add(topic, "", recorder.now() - started_at)
         return len(receivers)
 
     def _send_to_all(

@@ -247,7 +247,7 @@ class StateExchange:
         if not self._disputes(record):
             return
         entry = self._state.table.entries[record.node_id]
-        self._updates.doubt(record, record.accusers or (node_id,), now)
+        self._updates.downgrade_death(record, record.accusers or (node_id,), now)
         healthy = self._state.awareness.effective_score(
             now
         ) < UNHEALTHY_SCORE and self._state.may_accuse(now)

@@ -40,7 +40,7 @@ class RoundTrips:
         self._samples.append(max(0.0, rtt))
 
     @property
-    def high(self) -> float | None:
+    def recent_max(self) -> float | None:
         """The highest of the last 32 round-trip times, or None if there are fewer than three."""
         return max(self._samples) if len(self._samples) >= SAMPLES_MIN else None
 

@@ -123,7 +123,7 @@ class Prober:
             return
         factor = self._state.awareness.effective_score(now) + 1
         round_trips = self.round_trips.get(entry.boot)
-        high = round_trips.high if round_trips is not None else None
+        high = round_trips.recent_max if round_trips is not None else None
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
@@ -404,7 +404,7 @@ class Prober:
     def on_evidence_dial(self, node_id: NodeId, now: float) -> None:
         entry = self._state.table.entries[node_id]
         round_trips = self.round_trips.get(entry.boot)
-        high = round_trips.high if round_trips is not None else None
+        high = round_trips.recent_max if round_trips is not None else None
         wait = max(DIAL_TIMEOUT_MIN, 3.0 * (high or 0.0))
         self._state.dial(entry.address, entry.node_id, wait, "evidence", now)
 

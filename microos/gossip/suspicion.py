@@ -120,7 +120,7 @@ class Suspicion(msgspec.Struct):
         return max(0, len(self.accusers) - 1)
 
     @property
-    def proven(self) -> bool:
+    def is_confirmed(self) -> bool:
         """Whether enough connections were refused to declare a death after `refused_wait`."""
         return not self.responded and len(self.refused) >= self.refused_needed
 
@@ -137,6 +137,6 @@ class Suspicion(msgspec.Struct):
         )
         if self.refused and not self.responded:
             wait = self.base
-        if self.proven:
+        if self.is_confirmed:
             return min(self.since + wait, self.refused_since + self.refused_wait)
         return self.since + wait

@@ -378,7 +378,7 @@ class UpdateHandler:
             # timeout.
             self._state.timers.set(("suspect", entry.node_id), suspicion.deadline)
         else:
-            kind = EvidenceKind.REFUSED if suspicion.proven else EvidenceKind.SILENCE
+            kind = EvidenceKind.REFUSED if suspicion.is_confirmed else EvidenceKind.SILENCE
             self.declare_dead(entry, kind, now)
 
     def declare_dead(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
@@ -404,11 +404,11 @@ class UpdateHandler:
         elif (
             sender is not None and isinstance(update, DeadUpdate) and self._is_doubtful(update, now)
         ):
-            self.doubt(update, update.accusers, now)
+            self.downgrade_death(update, update.accusers, now)
         elif self._add_tombstone(update, now):
             self._state.broadcast(("member", update.node_id), update, now)
 
-    def doubt(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
+    def downgrade_death(self, update: DeadUpdate, accusers: Iterable[NodeId], now: float) -> None:
         """Downgrade a death reported by other nodes to a suspicion."""
         entry = self._state.table.entries[update.node_id]
         for accuser in accusers:

@@ -315,13 +315,13 @@ def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
 
     def index(request: Request) -> RawResponse:
         if request.scope[TOKEN_SCOPE_KEY]:
-            caller = HttpCaller.of(find_node(), _api_request(request))
+            caller = HttpCaller.from_request(find_node(), _api_request(request))
             caller.wait_for(caller.authorize(operations()["status"], {}))
         paths = [binding.path for binding in exposed if binding.method == "GET"]
         return json_response({"paths": [*paths, "/openapi.json"]})
 
     def describe(request: Request) -> RawResponse:
-        caller = HttpCaller.of(find_node(), _api_request(request))
+        caller = HttpCaller.from_request(find_node(), _api_request(request))
         caller.wait_for(caller.authorize(operations()["services"], {}))
         endpoints = caller.wait_for(endpoint_schemas(caller.node))
         url = request.scope["root_path"]

@@ -124,7 +124,7 @@ class HttpCaller(AdminCaller):
     path: str = ""
 
     @classmethod
-    def of(cls, node: Node, request: ApiRequest) -> HttpCaller:
+    def from_request(cls, node: Node, request: ApiRequest) -> HttpCaller:
         kernel = node._kernel
         timeout = READ_TIMEOUT if request.method in ("GET", "HEAD") else WRITE_TIMEOUT
         caller = cls(node, kernel.runtime.clock, kernel.access, timeout, request.token)
@@ -166,7 +166,7 @@ class OperationEndpoint:
             return response
 
     def subscribe(self, request: ApiRequest) -> StreamReader:
-        caller = HttpCaller.of(self._get_node(), request)
+        caller = HttpCaller.from_request(self._get_node(), request)
         return StreamReader(self._operation, caller, self._arguments(request))
 
     def _arguments(self, request: ApiRequest) -> dict[str, Any]:
@@ -206,7 +206,10 @@ class OperationEndpoint:
 
     def _respond(self, request: ApiRequest) -> RawResponse:
         operation, arguments = self._operation, self._arguments(request)
-        caller, is_read = HttpCaller.of(self._get_node(), request), self._binding.method == "GET"
+        caller, is_read = (
+            HttpCaller.from_request(self._get_node(), request),
+            self._binding.method == "GET",
+        )
         result, meta = caller.wait_for(self._invoke(caller, arguments))
         if operation.cloudevents and not is_read:
             return RawResponse(204, HEADERS)

@@ -105,25 +105,25 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
         raw: Attributes that bypass the SDK's parser, which would drop the nanoseconds of `time` and
             decode events of version 0.3.
     """
-    present = {
+    current = {
         name: _string(name, value)
         for name, value in (attributes | raw).items()
         if value is not None
     }
     # If the ID were missing, the SDK would generate one, which would defeat deduplication.
     for name in REQUIRED_ATTRIBUTES:
-        if not present.get(name):
+        if not current.get(name):
             raise ValueError(f"{name}: missing required CloudEvents attribute")
-    if " " in present["source"]:
-        raise ValueError(f"source: expected a URI reference, got {present['source']!r}")
-    if "time" in present:
+    if " " in current["source"]:
+        raise ValueError(f"source: expected a URI reference, got {current['source']!r}")
+    if "time" in current:
         try:
-            datetime.fromisoformat(present["time"])
+            datetime.fromisoformat(current["time"])
         except ValueError as error:
-            example, time = "2026-12-31T18:00:00Z", present["time"]
+            example, time = "2026-12-31T18:00:00Z", current["time"]
             raise ValueError(f"time: expected {example}, got {time!r}") from error
     try:
-        return _create(present, data)
+        return _create(current, data)
     except CloudEventValidationError as error:
         name, problems = next(iter(error.errors.items()))
         raise ValueError(f"{name}: {problems[0]}") from error

@@ -50,9 +50,9 @@ class LevelOverrides:
         rule = LevelRule(level, self._clock.wall() + seconds)
 
         def change(rules: Rules) -> Rules:
-            kept = {name: found for name, found in rules.items() if self._is_active(found)}
-            kept.pop(logger, None)
-            return {**kept, logger: rule} if level else kept
+            retained = {name: found for name, found in rules.items() if self._is_active(found)}
+            retained.pop(logger, None)
+            return {**retained, logger: rule} if level else retained
 
         value = self._config.value(DOCUMENT, dict[str, LevelRule], namespace=NAMESPACE)
         await value.update(change, timeout=timeout)

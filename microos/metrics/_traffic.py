@@ -191,7 +191,7 @@ class ClusterTraffic:
                 if 0 <= position < len(points):
                     points[position].add(decode_point(point))
 
-    def by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
+    def group_by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
         """Group the calls by a key, and return one series per group.
 
         Args:
@@ -209,9 +209,9 @@ class ClusterTraffic:
                 series.points[position].add(calls)
         return found
 
-    def of(self, kind: str) -> CallSeries:
+    def of_kind(self, kind: str) -> CallSeries:
         """Return a series of all calls of one kind."""
-        found = self.by(lambda node, other, name: kind if other == kind else None)
+        found = self.group_by(lambda node, other, name: kind if other == kind else None)
         return found.get(kind, self.empty_series())
 
     def empty_series(self) -> CallSeries:

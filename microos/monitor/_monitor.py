@@ -437,7 +437,9 @@ def services_of(member: GossipMember) -> dict[str, str]:
     except RemoteProtocolError:
         return {}
     health = health_of(member)
-    return {each.name: health.of(each.name) for each in records if not is_internal(each.name)}
+    return {
+        each.name: health.for_service(each.name) for each in records if not is_internal(each.name)
+    }
 
 
 def _usage(node: str, families: dict[str, MetricFamily]) -> ResourceUsage:

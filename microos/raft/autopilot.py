@@ -355,8 +355,8 @@ def _drop_voters(view: AutopilotInput, voting: list[NodeId]) -> list[NodeId]:
     )
     excluded = order[: max(0, excess)]
     live = [node for node in excluded if _is_healthy(view, node)]
-    kept = live[max(1, (len(view.configuration.voters) - 1) // 2) :]
-    return [node for node in voting if node not in excluded or node in kept]
+    retained = live[max(1, (len(view.configuration.voters) - 1) // 2) :]
+    return [node for node in voting if node not in excluded or node in retained]
 
 
 def _change(view: AutopilotInput, voting: Iterable[NodeId]) -> ConfigurationChange | None:

@@ -55,19 +55,19 @@ class RaftLog:
             mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
         """
-        kept = list(entries)
+        retained = list(entries)
         before = (Index(0), Term(0), 0)
         if mark is not None:
-            position = mark.index - kept[0].index if kept else 0
-            if kept and position == -1:
+            position = mark.index - retained[0].index if retained else 0
+            if retained and position == -1:
                 before = (mark.index, mark.term, mark.time)
-            elif 0 <= position < len(kept) and kept[position].term == mark.term:
-                if kept[0].index > 1:
-                    first = kept.pop(0)
+            elif 0 <= position < len(retained) and retained[position].term == mark.term:
+                if retained[0].index > 1:
+                    first = retained.pop(0)
                     before = (first.index, first.term, first.time)
             else:
                 assert position >= 0, "entries between the snapshot and the log are missing"
-                kept, before = [], (mark.index, mark.term, mark.time)
+                retained, before = [], (mark.index, mark.term, mark.time)
 
         self.mark = mark
         self.pending: SnapshotMark | None = None
@@ -75,7 +75,7 @@ class RaftLog:
         self._entries: list[RaftEntry] = []
         self._configurations = [(mark.index, mark.configuration) if mark else (0, configuration)]
         """(index, configuration) pairs, oldest first. The oldest is always committed."""
-        self._extend(kept)
+        self._extend(retained)
         self.stable = self.submitted = self.last_index
         self._pending_submitted = True
 

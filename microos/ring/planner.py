@@ -224,8 +224,8 @@ class RingPlanner:
     def _on_state(self, state: RingState, now: float) -> None:
         if state.number != self._state.number:
             self._epoch_at = now
-            present = {member.node_id for member in state.members}
-            self._removed.extend(now for node_id in self._removing if node_id not in present)
+            current = {member.node_id for member in state.members}
+            self._removed.extend(now for node_id in self._removing if node_id not in current)
             self._removing = ()
             self._plan = None
         if state.paused != self._state.paused:

@@ -333,7 +333,7 @@ class EndpointCircuits:
         self._circuits.pop(node, None)
         self._unhealthy.pop(node, None)
 
-    def of(self, node: str) -> Circuit | None:
+    def circuit_for(self, node: str) -> Circuit | None:
         """Return an instance's circuit, or None if it has never been called."""
         return self._circuits.get(node)
 

@@ -82,7 +82,9 @@ def _demotion_reasons(
     The list contains one entry per possible reason, with an empty string where it doesn't apply.
     """
     view = endpoint.view
-    circuit = endpoint.circuits.of(candidate.node_id) if endpoint.circuits is not None else None
+    circuit = (
+        endpoint.circuits.circuit_for(candidate.node_id) if endpoint.circuits is not None else None
+    )
     is_open = circuit is not None and circuit.state != CircuitState.CLOSED
     wait = 0.0 if circuit is None else max(0.0, circuit.until - now)
     avoided_for = candidate.suspect_until - now if view.balancer.is_suspect(candidate, now) else 0.0

@@ -191,8 +191,8 @@ class LoadBalancer:
                 candidate = self._by_node[node] = Candidate(node)
             candidate.is_gossip_suspect = is_gossip_suspect
         self.candidates = tuple(self._by_node[node] for node, _ in instances)
-        present = {node: None for node, _ in instances}
-        removed = [node for node in self._by_node if node not in present]
+        current = {node: None for node, _ in instances}
+        removed = [node for node in self._by_node if node not in current]
         # Clear the failure history of removed instances, so that they aren't reported as failing
         # when they rejoin.
         self.reset_failures(removed)

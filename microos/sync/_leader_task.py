@@ -104,11 +104,11 @@ class LeaderTasks:
     async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
         restarts = 0
         while True:
-            began, reason, trace = self._clock.now(), "the function returned", ""
+            started_at, reason, trace = self._clock.now(), "the function returned", ""
             activity = Activity()
             try:
                 async with self._sync.leader(task.election) as lease:
-                    began = self._clock.now()
+                    started_at = self._clock.now()
                     self._observe("sync", LeaderTaskStarted(task.election, lease.token))
                     self._leases[lease] = None
                     try:
@@ -124,7 +124,7 @@ class LeaderTasks:
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:
                 return
-            if self._clock.now() - began >= RESTART_BACKOFF.maximum:
+            if self._clock.now() - started_at >= RESTART_BACKOFF.maximum:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
             self._observe("sync", LeaderTaskEnded(task.election, reason, delay, trace))

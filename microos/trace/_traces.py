@@ -399,11 +399,11 @@ class Traces(Handle):
 
     def _take_retained(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
         """Take the retained traces from the recorder, grouped by the node that will store them."""
-        kept = self._recorder.retained
+        retained = self._recorder.retained
         by_owner: dict[NodeId, dict[str, list[Span]]] = {}
-        for id in list(kept):
+        for id in list(retained):
             if owners := self._owners_of(id):
-                by_owner.setdefault(owners[0], {})[id] = kept.pop(id)
+                by_owner.setdefault(owners[0], {})[id] = retained.pop(id)
         return list(by_owner.items())
 
     def _send_to_owners(self) -> None:
@@ -503,8 +503,8 @@ def _trim_spans(spans: list[Span]) -> list[Span]:
     """Trim a trace to the storage limits, preferring failed spans and then earlier ones."""
     while len(spans) > limits.TRACE_SPANS_MAX or len(encode(spans)) > limits.KV_VALUE_MAX:
         important = sorted(spans, key=lambda span: (not span.error, bool(span.parent), span.time))
-        kept = important[: min(limits.TRACE_SPANS_MAX, len(spans) // 2)]
-        spans = sorted(kept, key=lambda span: span.time)
+        retained = important[: min(limits.TRACE_SPANS_MAX, len(spans) // 2)]
+        spans = sorted(retained, key=lambda span: span.time)
     return spans
 
 

@@ -159,9 +159,9 @@ def test_a_token_is_valid_until_its_expiry_plus_the_leeway() -> None:
 
     assert issuer.tokens.verify(token).scopes == {"read"}
     issuer.now += 929
-    assert issuer.tokens.verify(token) == issuer.tokens.known(token)
+    assert issuer.tokens.verify(token) == issuer.tokens.cached_identity(token)
     issuer.now += 1
-    assert issuer.tokens.known(token) is None
+    assert issuer.tokens.cached_identity(token) is None
     with pytest.raises(UnauthorizedError, match="expired"):
         issuer.tokens.verify(token)
 
@@ -217,7 +217,7 @@ def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
 
 @pytest.mark.bench
 def test_a_token_is_checked_again_within_microseconds() -> None:
-    known, verify = COMMON.tokens.known, COMMON.tokens.verify
+    known, verify = COMMON.tokens.cached_identity, COMMON.tokens.verify
     verify(ISSUED)
     cached = min(Timer(lambda: known(ISSUED)).repeat(20, 100)) / 100
     tokens = [COMMON.token(id=f"bench {number}") for number in range(50)]

@@ -17,8 +17,8 @@ def test_ack_timeout_is_maximal_with_few_samples() -> None:
     round_trips.add(0.001)
     round_trips.add(0.001)
 
-    assert round_trips.high is None
-    assert ack_timeout(round_trips.high, 0.0, LAN) == 0.5
+    assert round_trips.recent_max is None
+    assert ack_timeout(round_trips.recent_max, 0.0, LAN) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -38,10 +38,10 @@ def test_maximum_covers_the_last_32_round_trips() -> None:
     round_trips.add(0.4)
     for _ in range(31):
         round_trips.add(0.001)
-    assert round_trips.high == 0.4
+    assert round_trips.recent_max == 0.4
     round_trips.add(0.001)
 
-    assert round_trips.high == 0.001
+    assert round_trips.recent_max == 0.001
 
 
 @pytest.mark.parametrize(("wait", "verdict"), [(0.02, 0.5), (0.4, 0.8), (0.5, 1.0)])

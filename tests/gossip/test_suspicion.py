@@ -83,7 +83,7 @@ def test_one_refused_dial_reduces_the_timeout_to_the_minimum() -> None:
     assert suspect.add_refused(NodeId("a"), 100.0)
 
     assert suspect.deadline == 102.0
-    assert not suspect.proven
+    assert not suspect.is_confirmed
 
 
 def test_two_refused_dials_prove_a_death_after_a_short_wait() -> None:
@@ -92,7 +92,7 @@ def test_two_refused_dials_prove_a_death_after_a_short_wait() -> None:
     suspect.add_refused(NodeId("a"), 100.0)
     suspect.add_refused(NodeId("b"), 100.1)
 
-    assert suspect.proven
+    assert suspect.is_confirmed
     assert suspect.deadline == pytest.approx(100.2)
 
 

@@ -288,7 +288,9 @@ def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: Tes
     node.event.topic("parcel.lost").publish("other topic")
 
     def follow(**arguments: Any) -> StreamReader:
-        caller = HttpCaller.of(handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, {}))
+        caller = HttpCaller.from_request(
+            handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, {})
+        )
         operation = registry.operations()["event.tail"]
         return StreamReader(operation, caller, {"topic": "parcel.sent", **arguments})
 

@@ -96,12 +96,16 @@ def test_each_span_counts_exactly_the_calls_of_its_points(seed: int) -> None:
     for period, length in zip(PERIODS, LENGTHS, strict=True):
         last = (node.clock.time - 10.0) // length
         begin, end = (last - POINTS + 1) * length, (last + 1) * length
-        found = node.traffic(period).of("rpc")
+        found = node.traffic(period).of_kind("rpc")
         expected = sum(begin <= time < end for time in calls)
         # Calls around a boundary may count for the neighboring point.
         assert abs(found.total.count - expected) <= 8, period
         assert len(found.rates()) == POINTS
-    assert node.traffic(86400).of("rpc").total.count > node.traffic(300).of("rpc").total.count > 0
+    assert (
+        node.traffic(86400).of_kind("rpc").total.count
+        > node.traffic(300).of_kind("rpc").total.count
+        > 0
+    )
 
 
 def test_rates_errors_and_quantiles_match_the_calls() -> None:
@@ -114,14 +118,14 @@ def test_rates_errors_and_quantiles_match_the_calls() -> None:
         node.history._sample()
     node.clock.time += 1.0
 
-    found = node.traffic(300).of("rpc")
+    found = node.traffic(300).of_kind("rpc")
 
     assert found.rate == pytest.approx(10.0)
     assert found.error_rate == 0.25
     assert found.rates() == [10.0] * 30
     assert found.quantile(0.5) == pytest.approx(50, rel=0.06)
     assert found.quantile(0.99) == pytest.approx(98, rel=0.06)
-    live = node.traffic(300, is_live=True).of("rpc")
+    live = node.traffic(300, is_live=True).of_kind("rpc")
     assert live.rate == pytest.approx(1000 / 11 / 10, rel=0.01)
 
 
@@ -139,7 +143,7 @@ def test_setting_the_clock_back_loses_only_old_points() -> None:
         node.history._sample()
 
     for period in PERIODS[:2]:
-        assert node.traffic(period).of("rpc").rates()[-5:] == pytest.approx([0.2] * 5)
+        assert node.traffic(period).of_kind("rpc").rates()[-5:] == pytest.approx([0.2] * 5)
 
 
 def test_memory_is_bounded() -> None:
@@ -160,7 +164,7 @@ def test_memory_is_bounded() -> None:
     node = Recorded()
     for number in range(3 * NAMES_MAX):
         node.call(f"shop.{number}")
-    found = node.traffic(300, is_live=True).by(lambda node, kind, name: name)
+    found = node.traffic(300, is_live=True).group_by(lambda node, kind, name: name)
     assert len(found) == NAMES_MAX + 1
     assert found["overflow"].total.count == 2 * NAMES_MAX
 
@@ -178,14 +182,14 @@ def test_every_node_aggregates_the_cluster_and_lists_unresponsive_nodes() -> Non
         for node in cluster.nodes:
             reports = await node.history.read(is_live=True)
             traffic = ClusterTraffic(reports, 300, is_live=True)
-            callers = traffic.by(
+            callers = traffic.group_by(
                 lambda node, kind, name: node if service_of(name) == "work" else None
             )
             assert {name: calls.total.count for name, calls in callers.items()} == {
                 cluster[0].name: 40,
                 cluster[1].name: 20,
             }
-            handled = traffic.by(lambda node, kind, name: node if name == "work" else None)
+            handled = traffic.group_by(lambda node, kind, name: node if name == "work" else None)
             assert sum(calls.total.count for calls in handled.values()) == 60
             assert reports.missing == ()
         with pytest.raises(ValueError, match="period must be one of 300, 900"):

@@ -75,7 +75,7 @@ class Stream:
             return False
         to = 1 - side
         at = self._arrives[to] = max(self._sim.now + delay, self._arrives[to] + 1)
-        self._sim.at(at, lambda: self._arrive(to, frame))
+        self._sim.call_at(at, lambda: self._arrive(to, frame))
         return True
 
     def _delay(self, side: int) -> int | None:
@@ -145,7 +145,7 @@ class Stream:
         to = 1 - side
         delay = self._delay(side)
         at = self._sim.now + LOST_AFTER if delay is None else self._sim.now + delay
-        self._sim.at(max(at, self._arrives[to] + 1), lambda: self._reset(to))
+        self._sim.call_at(max(at, self._arrives[to] + 1), lambda: self._reset(to))
 
     def _reset(self, to: int) -> None:
         side = self._sides[to]

@@ -282,7 +282,7 @@ CANARIES = (
         breaks="A stopping node gives up its handover after 15 s, although it makes progress.",
         module="microos._cluster.shutdown.handover",
         text="now >= self._advanced_at + self._settings.stall_timeout",
-        replacement="now >= self._began + 15.0",
+        replacement="now >= self._started_at + 15.0",
         scenario="rollout",
         violates=("safety rollout.handover",),
         seeds=first(0, 10),

@@ -330,8 +330,8 @@ class _Figure8(CoresSimulation):
     def _act2(self, cores: list[Raft]) -> None:
         if cores[self.c].role is ElectionRole.LEADER:
             self._cut(self.b, self.c)
-            self.network.mend(f"n{self.a}", f"n{self.b}")
-            self.network.mend(f"n{self.b}", f"n{self.a}")
+            self.network.restore(f"n{self.a}", f"n{self.b}")
+            self.network.restore(f"n{self.b}", f"n{self.a}")
             self._next(3)
 
     def _act3(self, cores: list[Raft]) -> None:
@@ -345,8 +345,8 @@ class _Figure8(CoresSimulation):
         if self.sim.now > self.acted_ns + SECOND // 4:
             self.sim.sometimes("figure 8")
             self._cut(self.b, self.a)
-            self.network.mend(f"n{self.b}", f"n{self.c}")
-            self.network.mend(f"n{self.c}", f"n{self.b}")
+            self.network.restore(f"n{self.b}", f"n{self.c}")
+            self.network.restore(f"n{self.c}", f"n{self.b}")
             self._next(5)
 
     def _act5(self, cores: list[Raft]) -> None:
@@ -374,7 +374,7 @@ def figure_8(number: int) -> Outcome:
     )
     raft = replace(config.raft, append_entries_max=1, inflight_max=1)
     sim = _Figure8(msgspec.structs.replace(config, raft=raft), [])
-    sim.sim.at(0, sim.direct)
+    sim.sim.call_at(0, sim.direct)
     sim.run()
     assert sim.sim.failure or sim.sim.counts.get("figure 8"), "the scenario did not occur"
     return _outcome(number, sim)
@@ -412,7 +412,7 @@ def deposed_leader(number: int) -> Outcome:
         think_ns=2 * SECOND,
     )
     sim = _DeposedLeader(config, [])
-    sim.sim.at(3 * SECOND, sim.direct)
+    sim.sim.call_at(3 * SECOND, sim.direct)
     sim.run()
     return _outcome(number, sim)
 
@@ -602,7 +602,7 @@ def delayed_writes(number: int) -> Outcome:
     # Use many keys, because a late write is harmful only if the key wasn't rewritten since.
     config.store.keys, config.store.think_ns = 80, 15 * MILLISECOND
     sim = _DelayedWrites(config, [])
-    sim.sim.at(2 * SECOND, sim.direct)
+    sim.sim.call_at(2 * SECOND, sim.direct)
     sim.run()
     return _outcome(number, sim)
 
@@ -768,7 +768,7 @@ def _staged(number: int, scenario: type[_Staged], chance: random.Random) -> Outc
     config.store.wrong_ppm = 0
     config.store.kv = replace(config.store.kv, compare_interval=60.0)
     sim = scenario(config, [])
-    sim.sim.at(0, sim.direct)
+    sim.sim.call_at(0, sim.direct)
     sim.run()
     assert sim.sim.failure or sim.sim.counts.get("staged"), "the scenario did not occur"
     return _outcome(number, sim)

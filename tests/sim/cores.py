@@ -111,9 +111,9 @@ class CoresSimulation(Layer):
         gc.disable()
         try:
             for n in range(len(self.machines)):
-                sim.at(0, lambda n=n: self.start(n))  # type: ignore[misc]
+                sim.call_at(0, lambda n=n: self.start(n))  # type: ignore[misc]
             if config.members:
-                sim.at(SAMPLE_EVERY, self._sample)
+                sim.call_at(SAMPLE_EVERY, self._sample)
             self._schedule()
             sim.run(config.end_ns)
             if sim.failure is None:
@@ -167,7 +167,7 @@ class CoresSimulation(Layer):
         wait += (max(terms) - min(terms)) // LEAP * LEAP_INTERVAL
         at = self.config.tail_ns + int(wait * SECOND)
         if at < self.config.end_ns:
-            self.sim.at(at, fulfilled)  # type: ignore[arg-type]
+            self.sim.call_at(at, fulfilled)  # type: ignore[arg-type]
 
     def _one_leader(self) -> None:
         leaders = [m for m in self._members if m is not None and m.is_leader()]

@@ -45,7 +45,7 @@ class EchoSimulation:
             for _ in range(8):
                 self._plan(nursery, chance.randrange(LENGTH), chance.randrange(NODES))
             end = trio.Event()
-            self.sim.at(LENGTH, end.set)
+            self.sim.call_at(LENGTH, end.set)
             await end.wait()
             nursery.cancel_scope.cancel()
 
@@ -62,10 +62,10 @@ class EchoSimulation:
             else:
                 self.rules.cut(f"n{node}", f"n{(node + 1) % NODES}")
                 self.sim.after(
-                    SECOND, lambda: self.rules.mend(f"n{node}", f"n{(node + 1) % NODES}")
+                    SECOND, lambda: self.rules.restore(f"n{node}", f"n{(node + 1) % NODES}")
                 )
 
-        self.sim.at(at, fault, 0)
+        self.sim.call_at(at, fault, 0)
 
     def _boot(self, nursery: trio.Nursery, node: int) -> None:
         self.boots[node] += 1

@@ -146,7 +146,7 @@ class SimGossipDriver(GossipDriver):
         arrival = max(self._sim.now + delays[0], self._arrivals.get(node_id, 0) + 1)
         self._arrivals[node_id] = arrival
         cluster, sender = self.host.cluster, self.host.id
-        self._sim.at(arrival, lambda: cluster.deliver(node_id, LINK + body, sender))
+        self._sim.call_at(arrival, lambda: cluster.deliver(node_id, LINK + body, sender))
 
     def _link(self, other: SimGossipDriver) -> None:
         self._linked[other.host.id] = other

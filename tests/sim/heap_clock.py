@@ -19,7 +19,7 @@ class HeapClock(NodeClock):
         self.gate = gate
 
     async def sleep_until(self, at: float) -> None:
-        await Delay(max(0, self.machine_clock.when(at) - self.machine_clock.sim.now))
+        await Delay(max(0, self.machine_clock.to_simulated_time(at) - self.machine_clock.sim.now))
 
 
 class HeapAlarm(Alarm):
@@ -38,7 +38,9 @@ class HeapAlarm(Alarm):
         if deadline < self._armed:
             self._armed = deadline
             machine_clock = self._heap_clock.machine_clock
-            machine_clock.sim.at(machine_clock.when(deadline), lambda: self._ring(deadline))
+            machine_clock.sim.call_at(
+                machine_clock.to_simulated_time(deadline), lambda: self._ring(deadline)
+            )
 
     def _ring(self, deadline: float) -> None:
         if self._armed == deadline:

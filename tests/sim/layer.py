@@ -71,9 +71,9 @@ class Layer:
     def _schedule(self) -> None:
         """Schedule the planned faults and the start of the quiet tail."""
         self.plan(self._plan)
-        self.sim.at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
+        self.sim.call_at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
-        self.sim.at(self.config.end_ns - travel, self._settle)
+        self.sim.call_at(self.config.end_ns - travel, self._settle)
 
     def _settle(self) -> None:
         """Record the commit index while every member still has time to apply it."""
@@ -193,7 +193,7 @@ class Layer:
                 machine.gate(member.send_random_message)
         if now < until:
             later = now + 1 + exponential(self._fuzz_chance.getrandbits(64), pause)
-            self.sim.at(min(later, until), lambda: self._fuzz(machine, pause, until))
+            self.sim.call_at(min(later, until), lambda: self._fuzz(machine, pause, until))
 
     def trigger(self, node: int, point: str) -> None:
         """With a small probability, crash a node shortly after this critical step."""
@@ -208,7 +208,7 @@ class Layer:
     def plan(self, faults: Sequence[Fault]) -> None:
         """Schedule faults."""
         for fault in faults:
-            self.sim.at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
+            self.sim.call_at(fault.at_ns, lambda fault=fault: self._apply(fault), FAULT)  # type: ignore[misc]
 
     def _apply(self, fault: Fault) -> None:
         """Inject a fault and schedule its end. No fault starts during the quiet tail."""
@@ -220,7 +220,7 @@ class Layer:
         self.sim.trace("fault", fault.kind, str(fault.what))
         undo = self._begin(fault)
         if undo is not None:
-            self.sim.at(self.sim.now + fault.number("for_ns"), undo, FAULT)
+            self.sim.call_at(self.sim.now + fault.number("for_ns"), undo, FAULT)
 
     def _begin(self, fault: Fault) -> Callable[[], None] | None:
         """Inject a fault and return the function that undoes it."""
@@ -300,6 +300,6 @@ class Layer:
 
         def undo() -> None:
             for a, b in pairs:
-                self.network.mend(f"n{a}", f"n{b}")
+                self.network.restore(f"n{a}", f"n{b}")
 
         return undo

@@ -124,8 +124,8 @@ class NodesSimulation(Layer):
             for machine in self.machines:
                 self.start(machine.number)
             self._schedule()
-            self.sim.at(self.config.end_ns, end.set, FAULT)
-            self.sim.at(CHECK_EVERY, self._check)
+            self.sim.call_at(self.config.end_ns, end.set, FAULT)
+            self.sim.call_at(CHECK_EVERY, self._check)
             await end.wait()
             self._final()
             nursery.cancel_scope.cancel()

@@ -98,7 +98,7 @@ def test_an_empty_distribution_has_quantile_zero() -> None:
 
 @given(values)
 def test_values_recorded_in_bulk_give_the_same_distribution(found: list[float]) -> None:
-    together, alone = Distribution.of(found), distribution_of(found)
+    together, alone = Distribution.from_values(found), distribution_of(found)
 
     assert (together.buckets, together.not_positive) == (alone.buckets, alone.not_positive)
     assert together.sum == pytest.approx(alone.sum)

@@ -47,8 +47,8 @@ class Pair:
         self.rules.cut("b", "a")
 
     def mend(self) -> None:
-        self.rules.mend("a", "b")
-        self.rules.mend("b", "a")
+        self.rules.restore("a", "b")
+        self.rules.restore("b", "a")
 
 
 @given(st.integers(0, 1000), st.lists(st.integers(1, 100_000), min_size=1, max_size=6))

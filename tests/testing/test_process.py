@@ -98,8 +98,8 @@ def test_paused_process_gets_all_timers_when_it_resumes() -> None:
         seen.append(process.clock.now())
 
     def pause(sim: Simulation, process: SimulatedProcess) -> None:
-        sim.at(SECOND // 2, process.gate.pause)
-        sim.at(9 * SECOND, process.gate.resume)
+        sim.call_at(SECOND // 2, process.gate.pause)
+        sim.call_at(9 * SECOND, process.gate.resume)
 
     assert simulated(main, pause).failure is None
     assert seen == [9.0, 9.0, 9.0]
@@ -118,7 +118,7 @@ def test_crashed_process_runs_its_cleanup_without_output() -> None:
                 await trio.sleep_forever()
             seen.append("cleaned up")
 
-    sim = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
+    sim = simulated(main, lambda w, p: void(w.call_at(SECOND, p.crash)))
 
     assert (seen, sim.failure, sim.now) == (["cleaned up"], None, 5 * SECOND)
 
@@ -128,7 +128,7 @@ def test_tasks_that_do_not_exit_after_a_crash_fail_the_run() -> None:
         with trio.CancelScope(shield=True):
             await process.clock.sleep_until(60.0)
 
-    sim = simulated(main, lambda w, p: void(w.at(SECOND, p.crash)))
+    sim = simulated(main, lambda w, p: void(w.call_at(SECOND, p.crash)))
 
     assert sim.failure is not None
     assert "still run" in sim.failure.detail

@@ -26,8 +26,8 @@ BITS = st.integers(0, 2**64 - 1)
 def test_faults_run_first_in_their_instant_and_other_events_in_order() -> None:
     sim, seen = Simulation(1), []
     for name in ("a", "b"):
-        sim.at(5, lambda name=name: seen.append(name))  # type: ignore[misc]
-    sim.at(5, lambda: seen.append("fault"), FAULT)
+        sim.call_at(5, lambda name=name: seen.append(name))  # type: ignore[misc]
+    sim.call_at(5, lambda: seen.append("fault"), FAULT)
 
     sim.run(10)
 
@@ -37,7 +37,7 @@ def test_faults_run_first_in_their_instant_and_other_events_in_order() -> None:
 
 def test_cancelled_event_does_not_run() -> None:
     sim, seen = Simulation(1), []
-    timer = sim.at(5, lambda: seen.append(1))
+    timer = sim.call_at(5, lambda: seen.append(1))
 
     timer.cancel()
     sim.run(10)
@@ -61,8 +61,8 @@ def test_too_many_events_per_second_fail_the_run() -> None:
 
 def test_first_failure_is_kept_and_ends_the_run() -> None:
     sim = Simulation(1)
-    sim.at(3, lambda: sim.fail("safety", "first", ""))
-    sim.at(4, lambda: sim.fail("liveness", "second", ""))
+    sim.call_at(3, lambda: sim.fail("safety", "first", ""))
+    sim.call_at(4, lambda: sim.fail("liveness", "second", ""))
 
     sim.run(10)
 
@@ -109,7 +109,7 @@ def test_drifting_clock_fires_in_the_first_nanosecond_of_a_deadline(
 ) -> None:
     machine_clock = MachineClock(Simulation(1), offset=offset, ppm=ppm)
 
-    t = machine_clock.when(at)
+    t = machine_clock.to_simulated_time(at)
 
     assert machine_clock.now_at(t) >= at
     assert t == 0 or machine_clock.now_at(t - 1) < at

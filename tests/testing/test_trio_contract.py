@@ -90,7 +90,7 @@ def test_clock_is_queried_only_when_no_task_is_runnable() -> None:
     asked: list[int] = []
 
     async def main() -> None:
-        sim.at(SECOND, clock.scope.cancel)
+        sim.call_at(SECOND, clock.scope.cancel)
         before = clock.idle_count
         for _ in range(50):
             await trio.lowlevel.checkpoint()

@@ -139,8 +139,8 @@ class QuorumProbe:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(confirm)
-            present = await self.ping(voters(configuration))
-            if configuration.voters and failure_tolerance(configuration, present) >= 0:
+            current = await self.ping(voters(configuration))
+            if configuration.voters and failure_tolerance(configuration, current) >= 0:
                 is_confirmed = True
             else:
                 await self._clock.sleep_until(started + BARRIER_TIMEOUT)

@@ -46,7 +46,7 @@ class MemberDirectory:
         )
         self.former = local.remembered.members if local.remembered is not None else ()
         """The member list saved by this node's previous run."""
-        self.shutdown_began = inf
+        self.shutdown_started_at = inf
         """When this node's shutdown began, on its own clock."""
         self.is_departing = False
         """Whether this node has passed the draining stage and must not rejoin the cluster."""
@@ -83,7 +83,7 @@ class MemberDirectory:
                 m.state <= MemberState.SUSPECT
                 or (
                     m.state is MemberState.DEAD
-                    and m.since > self.shutdown_began
+                    and m.since > self.shutdown_started_at
                     and not m.is_refused
                 )
             )

@@ -53,7 +53,7 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     failing: _Names = ()
     """Name hashes of the instances that are failing this node's calls (`router/_reports.py`)."""
 
-    def of(self, service: str) -> Health:
+    def for_service(self, service: str) -> Health:
         """Return the health of one of the node's services."""
         if self.critical and name_hash(service) in self.critical:
             return "critical"

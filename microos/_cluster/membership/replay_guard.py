@@ -113,9 +113,9 @@ class ReplayGuard:
             return ()
         del self._waiting[packet.sender]
         self._replays.begin(packet.sender, packet.counter, REORDER_WINDOW)
-        kept = sorted(waiting.packets.items())
+        retained = sorted(waiting.packets.items())
         return tuple(
-            kept_packet for n, kept_packet in kept if self._replays.is_new(packet.sender, n)
+            kept_packet for n, kept_packet in retained if self._replays.is_new(packet.sender, n)
         )
 
     def _challenge(self, sender: BootId) -> PendingChallenge:

@@ -73,7 +73,7 @@ class HandoverTracker:
         self._backlogs = backlogs
         self._settings = settings
         self._emit = emit
-        self._began = self._advanced_at = now
+        self._started_at = self._advanced_at = now
         self._report_at = now + FIRST_REPORT_DELAY
         self._current: dict[str, HandoverBacklog] = {}
         self._lowest: dict[str, int] = {}
@@ -96,13 +96,13 @@ class HandoverTracker:
             self._report_at = now + REPORT_INTERVAL
             for name, backlog in self._current.items():
                 if backlog.has_recipient:
-                    elapsed = round(now - self._began, 1)
+                    elapsed = round(now - self._started_at, 1)
                     self._emit(NodeDraining(name, backlog.description, elapsed, backlog.obstacle))
 
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if the node should stop waiting, or an empty string."""
         limit = self._settings.drain_timeout
-        if limit is not None and now >= self._began + limit:
+        if limit is not None and now >= self._started_at + limit:
             return "timeout"
         return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 

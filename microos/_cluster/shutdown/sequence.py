@@ -125,7 +125,7 @@ class ShutdownSequence:
 
     def conclude_interrupted(self) -> None:
         """Report the data at risk if the node's tasks ended in the middle of the handover."""
-        if self._members.shutdown_began < inf and not self._members.is_departing:
+        if self._members.shutdown_started_at < inf and not self._members.is_departing:
             now = self._clock.now()
             handovers = HandoverTracker(self._backlogs, self._settings.shutdown, self._emit, now)
             handovers.poll(now)
@@ -162,8 +162,10 @@ class ShutdownSequence:
         # Allow enough time for one Raft configuration change, even if the shutdown was aborted or
         # timed out.
         least = settings.raft.election_timeout_max
-        began = self._members.shutdown_began
-        limit = inf if drain_timeout is None else max(began + drain_timeout, clock.now() + least)
+        started_at = self._members.shutdown_started_at
+        limit = (
+            inf if drain_timeout is None else max(started_at + drain_timeout, clock.now() + least)
+        )
         vote.begin(is_permanent=is_permanent)
         reason = ""
         while not await vote.poll():
@@ -186,10 +188,12 @@ class ShutdownSequence:
     async def _drain(self) -> None:
         """Drain application code and hand over data concurrently, recording any handover error."""
         clock, settings = self._clock, self._settings.shutdown
-        began = self._members.shutdown_began = min(self._members.shutdown_began, clock.now())
+        started_at = self._members.shutdown_started_at = min(
+            self._members.shutdown_started_at, clock.now()
+        )
         self._members.health.enter("draining")
         self._members.adverts.end()
-        handovers = HandoverTracker(self._backlogs, settings, self._emit, began)
+        handovers = HandoverTracker(self._backlogs, settings, self._emit, started_at)
         work_ended = trio.Event()
         reason = "aborted"
         # Cancel scopes are single-use, and this method runs again if `leave` was cancelled.
@@ -198,7 +202,7 @@ class ShutdownSequence:
             self._drain_scope.cancel()
         with self._drain_scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_work, began + settings.grace_period, work_ended)
+                nursery.start_soon(self._end_work, started_at + settings.grace_period, work_ended)
                 while not work_ended.is_set():
                     handovers.poll(clock.now())
                     with clock.timeout_at(clock.now() + POLL_INTERVAL):

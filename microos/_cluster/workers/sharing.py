@@ -197,13 +197,13 @@ class DirectorySharing:
         siblings, clock = self._siblings, own.runtime.clock
         if siblings.parent is None or own.settings.client or not own.settings.ring.participate:
             return
-        began = clock.now()
+        started_at = clock.now()
         # The application server only spawns a replacement after a worker has exited, so the last
         # remaining worker must not wait for one.
         is_replaced = self._has_had_siblings and has_reached_request_limit()
         with suppress(OSError):
             while own.readiness.is_ready:
-                waited = clock.now() - began
+                waited = clock.now() - started_at
                 if waited >= max(own.settings.shutdown.stall_timeout, REPLACEMENT_STARTUP):
                     return
                 able = [

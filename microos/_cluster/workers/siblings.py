@@ -139,7 +139,7 @@ class SiblingRegistry:
         self._file: _UninheritedFile | None = None
         self._lock: _UninheritedFile | None = None
         self._is_temporary = False
-        self._began = time.clock_gettime(time.CLOCK_BOOTTIME) if parent else 0.0
+        self._started_at = time.clock_gettime(time.CLOCK_BOOTTIME) if parent else 0.0
 
     @classmethod
     async def enter(
@@ -371,9 +371,9 @@ class SiblingRegistry:
             with suppress(OSError):
                 for pid in map(int, children.read_text().split()):
                     stat = _stat(pid)
-                    began = int(stat.get(START_TIME, 0)) / os.sysconf("SC_CLK_TCK")
-                    is_new = began > self._began and stat[STATE] != "Z"
-                    if is_new and now - began - _runnable_seconds(pid) < REPLACEMENT_STARTUP:
+                    started_at = int(stat.get(START_TIME, 0)) / os.sysconf("SC_CLK_TCK")
+                    is_new = started_at > self._started_at and stat[STATE] != "Z"
+                    if is_new and now - started_at - _runnable_seconds(pid) < REPLACEMENT_STARTUP:
                         found.add(pid)
         return found
 
@@ -476,8 +476,8 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
     root = private_directory()
     for stale in root.glob("workers-*"):
         with suppress(OSError, ValueError):
-            _, pid, began, _ = stale.name.split("-", 3)
-            is_orphan = _stat(int(pid)).get(START_TIME, "0") != began
+            _, pid, started_at, _ = stale.name.split("-", 3)
+            is_orphan = _stat(int(pid)).get(START_TIME, "0") != started_at
             if is_orphan and not any(map(_is_locked, stale.glob(f"{SUBDIRECTORY}/*"))):
                 _remove_directory(stale)
     identity = (

@@ -122,7 +122,7 @@ class MachineClock:
     def wall(self) -> float:
         return (WALL_BASE * SECOND + self.local(self.sim.now) + self.wall_offset) / 1e9
 
-    def when(self, at: float) -> int:
+    def to_simulated_time(self, at: float) -> int:
         """Return the first simulated nanosecond at which `now()` is at least `at`."""
         if self.now_at(0) >= at:
             return 0
@@ -179,7 +179,9 @@ class NodeClock:
             return do_nothing
         # The timer can still be cancelled while the gate is delaying it.
         alarm = SimulationTimer(fn)
-        timer = self._sim.at(self._machine_clock.when(at), lambda: self._gate(alarm.fire))
+        timer = self._sim.call_at(
+            self._machine_clock.to_simulated_time(at), lambda: self._gate(alarm.fire)
+        )
 
         def undo() -> None:
             timer.cancel()

@@ -204,7 +204,7 @@ class Cluster:
             AssertionError: If a node fails, or the scenario takes longer than `within` seconds of
                 virtual time.
         """
-        self._sim.at(int(within * SECOND), lambda: self._fail_on_timeout(within))
+        self._sim.call_at(int(within * SECOND), lambda: self._fail_on_timeout(within))
         simulate(self._sim, lambda: self._main(scenario))
         if self._error is not None:
             raise self._error
@@ -265,7 +265,7 @@ class Cluster:
             seconds: How long to sleep.
         """
         lot = trio.lowlevel.ParkingLot()
-        timer = self._sim.at(self._sim.now + int(seconds * SECOND), lot.unpark_all)
+        timer = self._sim.call_at(self._sim.now + int(seconds * SECOND), lot.unpark_all)
         try:
             await lot.park()
         finally:
@@ -489,7 +489,7 @@ class Cluster:
         process = self._machines[number].process
         assert process is not None
         process.gate.pause()
-        self._sim.at(self._sim.now + int(seconds * SECOND), process.gate.resume)
+        self._sim.call_at(self._sim.now + int(seconds * SECOND), process.gate.resume)
 
     def shift_wall_clock(self, number: int, seconds: float) -> None:
         """Make a machine's wall clock jump, without affecting its monotonic clock.

@@ -101,7 +101,7 @@ class SimulatedNetwork:
         key = (sender, receiver)
         self._cuts[key] = self._cuts.get(key, 0) + 1
 
-    def mend(self, sender: str, receiver: str) -> None:
+    def restore(self, sender: str, receiver: str) -> None:
         """Undo one `cut`. Does nothing if `clear_faults` has removed it already."""
         key = (sender, receiver)
         left = self._cuts.get(key, 1) - 1
@@ -120,7 +120,7 @@ class SimulatedNetwork:
 
         def repair() -> None:
             for pair in pairs:
-                self.mend(*pair)
+                self.restore(*pair)
                 hub.rejected.discard(pair)
 
         return repair

@@ -104,7 +104,7 @@ class Simulation:
 
     # Time.
 
-    def at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> SimulationTimer:
+    def call_at(self, time: int, fn: Callable[[], object], rank: int = ORDINARY) -> SimulationTimer:
         """Schedule `fn` to run at `time`, or immediately if that time has passed.
 
         Events that are due at the same time run in order of rank, and then in FIFO order.
