@@ -190,7 +190,10 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected an address with a nonzero port"),
         ({"seeds": ["a:1", "a:1"]}, "seeds: duplicate address 'a:1' (listed 2 times)"),
-        ({"seeds": [f"a:{n}" for n in range(1, 66)]}, "seeds: expected at most 64, got 65"),
+        (
+            {"seeds": [f"a:{n}" for n in range(1, 66)]},
+            "seeds: expected at most 64 addresses, got 65",
+        ),
         ({"bootstrap": "join"}, "bootstrap: `join` requires at least one seed address"),
         ({"data_dir": 3}, "data_dir (argument): expected a path or None, got 3"),
     ],

@@ -546,7 +546,7 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
             await c.auth.accounts.update("billing", disabled=True, timeout=0.5)
         assert cluster.now - started <= 1.5 + 3 * cluster.bounds.tick
         await cluster.sleep(4.0)
-        with pytest.raises(NoQuorumError, match="cut off"):
+        with pytest.raises(NoQuorumError, match="partitioned for an hour"):
             await c.auth.issue("billing", secret)
         assert await is_valid(c, token.access_token)
         cluster.heal()

@@ -61,7 +61,9 @@ def owners(cluster: Cluster, key: str, name: str = "things") -> list[int]:
     ids = {node.id: number for number, node in numbered(cluster).items()}
     ring = next(iter(numbered(cluster).values())).kv._driver.core.ring
     return [
-        ids[o.node] for o in ring.current(slot_of(seed_of(name), key.encode())) if o.node in ids
+        ids[o.node_id]
+        for o in ring.current(slot_of(seed_of(name), key.encode()))
+        if o.node_id in ids
     ]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import struct
 from collections import Counter
 from collections.abc import Sequence
@@ -341,7 +342,7 @@ def test_no_key_is_built_in() -> None:
     assert all(getattr(Settings, preset)().secret is None for preset in ("local", "lan", "wan"))
     for constant in constants:
         assert not (isinstance(constant, bytes) and len(constant) == limits.KEY_SIZE)
-        assert not (isinstance(constant, str) and len(constant) == 44 and constant.endswith("="))
+        assert not (isinstance(constant, str) and re.fullmatch(r"[\w+/-]{43}=", constant))
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7946", "10.0.0.5:7946", "[::]:7946"])

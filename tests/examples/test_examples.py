@@ -51,7 +51,11 @@ PRINTED = {
     "db": ["o-1 Order(customer='ann', total_cents=500)", "conflicting update: "],
     "discovery": ["created 1.2 at 127.0.0.1:", "('left',)", "members: 2", "removed"],
     "event": ["o-1: attempt 1", "o-1: attempt 2", "sent: 995", "in the log: mail.sent 995"],
-    "kv": ["['book', 'cup', 'lamp', 'pen']", "a second write", "('bob', ['pen'])"],
+    "kv": [
+        "['book', 'cup', 'lamp', 'pen']",
+        "a write based on a stale version fails",
+        "('bob', ['pen'])",
+    ],
     "metrics": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
     "monitor": ["stock is critical", "the database is unreachable", "stock is passing"],
     "router": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
