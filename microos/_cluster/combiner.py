@@ -2,13 +2,14 @@
 
     update ─▶ per-key queue ─▶ read ─▶ change, change, change, … ─▶ write ─▶ results
 
-An update replaces a value with a function of that value. Each queue is served by one task, which
-reads the value once, applies the queued functions in sequence, and stores the final result with a
-compare-and-set. Updates from the same node therefore never conflict with each other, and 200
-concurrent updates cost a few writes instead of thousands of retries.
+An update is a function that computes a key's new value from its current value. Each queue is served
+by one task, which reads the value once, applies the queued functions in sequence, and stores the
+final result with a compare-and-set. Updates from the same node therefore never conflict with each
+other, and 200 concurrent updates cost a few writes instead of thousands of retries.
 
-Another node can still change the value in between. In that case the functions are applied again
-after a backoff with full jitter, as in Brooker, "Exponential Backoff And Jitter" (AWS, 2015).
+Another node can still change the value between the read and the write. In that case the functions
+are applied again after a backoff with full jitter, as in Brooker, "Exponential Backoff And Jitter"
+(AWS, 2015).
 
 Source: Hendler, Incze, Shavit, Tzafrir, "Flat Combining and the Synchronization-Parallelism
 Tradeoff" (SPAA 2010).
@@ -91,8 +92,8 @@ class UpdateCombiner(Generic[S]):
     Args:
         name: The queue's name in the node's statistics.
         spawn: Starts a background task.
-        interval: The minimum number of seconds between two writes to a key. It doesn't delay
-            callers that issue updates back to back.
+        interval: The minimum number of seconds between two writes to a key. The interval isn't
+            enforced while callers issue updates back to back.
     """
 
     def __init__(
@@ -159,7 +160,8 @@ class UpdateCombiner(Generic[S]):
     def _cancel_if_abandoned(self, key: Hashable) -> None:
         """Cancel a batch's write once all of its callers have stopped waiting.
 
-        Reads are never cancelled, because that would leave the key reserved for this node.
+        Reads are never cancelled, because a cancelled read would leave the key reserved for this
+        node.
         """
         if key in self._commits:
             batch, scope = self._commits[key]

@@ -32,7 +32,8 @@ class NodeReady(msgspec.Struct, frozen=True):
 class NodeNotReady(msgspec.Struct, frozen=True):
     """This node isn't ready or has no leader.
 
-    The event is reported after a grace period, or immediately if a seed is the cause.
+    The event is reported after a grace period, or immediately if there is a known problem with a
+    seed.
     """
 
     _logged_as = ("warning", "not_ready")

@@ -8,7 +8,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring       key ownership
     readiness   why the node isn't ready         shutdown   draining and handovers
 
-Each part receives its dependencies as arguments and subscribes to their changes.
+Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
 
 from __future__ import annotations

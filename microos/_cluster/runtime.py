@@ -1,7 +1,8 @@
 """A node's clock, randomness, network and disk, bundled so that they can be injected.
 
-`system()` returns the real ones, and the simulator builds its own. Lower layers receive only what
-they need: a core gets `now` and a `RandomSource`, and the write-ahead log gets a `Disk`.
+`system()` returns the real implementations, and the simulator supplies simulated ones. Lower layers
+receive only what they need: a core gets `now` and a `RandomSource`, and the write-ahead log gets a
+`Disk`.
 """
 
 from __future__ import annotations

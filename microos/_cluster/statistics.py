@@ -1,6 +1,7 @@
 """Immutable snapshots of a running node's statistics.
 
-They list every queue in the node, along with its bound, overflow policy and drop count.
+A snapshot lists each of the node's queues, along with its size limit, overflow policy and drop
+count.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -108,7 +109,7 @@ class NodeStatistics(msgspec.Struct, frozen=True):
     other_clusters: tuple[str, ...] = ()
     """The foreign clusters that tried to connect with this cluster's label and secret.
 
-    Each is identified by the name and address of one of its nodes.
+    Each cluster is identified by the name and address of one of its nodes.
     """
 
 

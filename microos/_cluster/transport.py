@@ -4,7 +4,7 @@
     links ─▶ frames ──▶ gossip, calls, and whatever is in `receivers` (Raft, sessions, bootstrap)
           └▶ up, lost ▶ gossip, calls, telemetry
 
-It also decides which peers may connect at all.
+The transport also decides which peers are allowed to connect.
 """
 
 from __future__ import annotations

@@ -20,9 +20,9 @@ A request is evaluated in this order:
 1. If the endpoint declares a scope, that scope is always required.
 2. Among the rules that match the resource, the source and the identity, the highest priority wins.
    On a tie, deny takes precedence over allow.
-3. If no rule matches, endpoints that are public or declare a scope are allowed. Everything else is
-   allowed only until the first rule is added for that kind of operation, such as calls or
-   `kv.write`, and is denied by default from then on.
+3. If no rule matches, endpoints that are public or declare a scope are allowed. Any other request
+   is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
+   otherwise.
 
 Buckets, documents and topics whose names start with `microos` are internal, and rules don't apply
 to them.
@@ -81,7 +81,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
 class Identity(msgspec.Struct, frozen=True):
     """An authenticated account, as established by a valid token.
 
-    `node.auth.verify` returns an identity, and a handler can get its caller's from
+    `node.auth.verify` returns an identity, and a handler can obtain its caller's identity from
     `microos.auth.current_identity()`. The `repr` omits the token, so identities are safe to log.
 
     Example:
@@ -351,9 +351,10 @@ class Actor(msgspec.Struct, frozen=True):
 class acting_as:
     """A context manager that makes calls on behalf of an account, by attaching its token to them.
 
-    The identity ends with the block, even in tasks and threads that were started in the block and
-    outlive it. Their later calls carry no token at all, so that work triggered by a user never
-    gains this service's privileges. Such a task can enter a block of its own.
+    The identity applies only until the `with` block exits, even in tasks and threads that were
+    started inside the block and are still running. Any calls that they make afterward carry no
+    token, so that work triggered by a user never gains this service's privileges. To keep using the
+    identity, such a task can enter its own `acting_as` block.
 
     Args:
         identity: An identity from `node.auth.verify`. If None, calls carry this service's own
@@ -505,8 +506,8 @@ class Authorizer:
     def accepts(self, operation: str, name: str, source: str) -> bool:
         """Return whether to accept a data operation that another node has submitted.
 
-        Only the remote service is known here, not the account, so this returns False only if the
-        rules deny the operation to every account in that service.
+        The request identifies the calling service but not the account, so this method returns False
+        only if the rules deny the operation to every account that might call from that service.
         """
         resource = f"{operation}/{name}"
         if (
@@ -593,7 +594,8 @@ class Authorizer:
     ) -> None:
         """Raise `UnauthorizedError` unless `identity` may run an admin operation.
 
-        An account with the `admin` scope can always edit the policy, so no rule can lock it out.
+        An account with the `admin` scope can always edit the policy, so no rule can lock out an
+        administrator.
 
         Args:
             scope: The scope that the operation requires in `enforce` mode. `admin` also grants it.

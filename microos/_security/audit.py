@@ -1,7 +1,7 @@
 """The audit log's record type, and the bounded trail that state machines store records in.
 
-The records form a hash chain, so restoring a snapshot detects any that were altered or removed from
-the middle of a trail.
+The records form a hash chain, so any record that was altered or removed from the middle of a trail
+is detected when a snapshot is restored.
 """
 
 from collections import deque

@@ -16,12 +16,12 @@ HKDF is HKDF-SHA256 over the key, salted with the cluster label.
 Datagrams are encrypted with AES-256-GCM under their sender's subkey. The nonce is four zero bytes
 followed by the packet counter, and the associated data is the packet header. Each subkey belongs to
 a single run of a single process, so nonces never repeat, whereas a shared key with random nonces
-would approach its limit of 2^32 packets within a month. Anyone who holds a cluster key can
+would approach GCM's limit of 2^32 packets within a month. Anyone who holds a cluster key can
 impersonate any member.
 
 A subkey is cached only after a packet from its sender has been authenticated, so a packet from an
-outsider costs one key derivation and no memory. `cryptography` is imported by the first `Keyring`,
-which means that nodes without a secret never load it.
+outsider costs one key derivation and no memory. `cryptography` is imported when the first `Keyring`
+is created, so nodes without a secret never load it.
 
 Source: RFC 5869 (HKDF), NIST SP 800-38D (GCM), RFC 6479 (replay window).
 """
@@ -104,8 +104,8 @@ def key_id(key: bytes) -> int:
 class Keyring:
     """A primary key that encrypts, together with any others that are accepted for decryption.
 
-    The first instance imports `cryptography`, which takes 20 ms and 8 MB. Encrypting a datagram
-    takes 1 µs, and deriving the subkey for a new sender takes 10 µs.
+    Creating the first instance imports `cryptography`, which takes 20 ms and 8 MB. Encrypting a
+    datagram takes 1 µs, and deriving the subkey for a new sender takes 10 µs.
 
     Args:
         keys: The result of `parse_keys`.

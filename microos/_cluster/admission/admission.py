@@ -4,17 +4,18 @@
       token, public key ────────────▶  RegisterMember ─▶ Raft log: the key is registered
                         ◀────────────  the cluster's keys and its member list
 
-Every node checks the public key in a peer's certificate against the registered one
+Every node checks the public key in a peer's certificate against that peer's registered key
 (`rejection_reason`), so only the machine that holds the private key can act as that member. The
 machine saves its keys in the `member` file and never needs a token again.
 
 The traffic key is rotated daily and whenever a member is revoked. Certificates are signed by an
-authority derived from this key, so they expire with it. A node that was offline during a rotation
-proves its registered key to any member it knows, and receives the current traffic key in return.
+authority derived from the traffic key, so they become invalid when that key is retired. A node that
+was offline during a rotation contacts any known member, proves possession of its registered key,
+and receives the current traffic key in return.
 
 Stored values and backups are encrypted with a separate secret. That secret is rotated along with
-the traffic key when an operator requests a rotation or revokes a member, after which the leader
-re-encrypts all values.
+the traffic key when an operator requests a rotation or revokes a member. The leader then
+re-encrypts all stored values.
 
 `credentials.py` implements the joining machine's side, and `keys.py` holds the current keys.
 """
@@ -395,8 +396,8 @@ class AdmissionController:
     def _must_register(self) -> bool:
         """Return whether this node bootstrapped the cluster and isn't registered yet.
 
-        Every other node was registered on admission, even if it hasn't received that Raft log entry
-        yet.
+        Any other node was registered when it was admitted, even if it hasn't received the
+        corresponding Raft log entry yet.
         """
         return not self.registry.key_number and [*self.keys.members] == [self._node]
 

@@ -1,8 +1,9 @@
 """Loads a node's keys from its data directory, requests them from a member, or generates them.
 
-Admission requests use TLS with certificates from an authority that anyone can derive, so a
-certificate only proves possession of its key. Trust comes from key pinning: a new machine takes the
-member's public key from its join token, and a returning member takes it from its own file.
+Admission requests use TLS, but anyone can derive the signing key of the certificate authority, so a
+certificate proves only that the peer holds the matching private key. Trust comes from key pinning:
+a new machine reads the expected public key from its join token, and a returning member reads it
+from its `member` file.
 """
 
 from __future__ import annotations
@@ -158,7 +159,7 @@ async def request_admission(
 
     Raises:
         UnauthorizedError: If the node denies the request or presents an untrusted key.
-        UnavailableError: If it doesn't respond.
+        UnavailableError: If the node doesn't respond.
     """
     connection = None
     response: LinkMessage | None = None

@@ -3,12 +3,13 @@
     RegisterFirstMember ────────────────────────▶ member ──RotateTrafficKey──▶ revoked
     CreateJoinToken ─▶ token ──RegisterMember──▶
 
-The traffic key encrypts datagrams, and the authority derived from it signs all members'
-certificates (`_net/certificates.py`). It appears in the log only as one copy per member, encrypted
-to that member's public key, so a revoked member can't read the key that replaces it. The secrets
-that protect stored values are in turn encrypted with the traffic key.
+The traffic key encrypts datagrams, and the certificate authority derived from it signs all members'
+certificates (`_net/certificates.py`). The Raft log never contains the key in plaintext. Instead, it
+stores one copy per member, encrypted with that member's public key, so a revoked member can't read
+the next traffic key. The secrets that protect stored values are in turn encrypted with the traffic
+key.
 
-Expiry is measured in log time, so all nodes agree on it.
+Expiry is measured in log time, so all nodes agree on when a token expires.
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Register a member that presented a join token's secret.
 
-    An empty secret re-registers an existing member that took a new ID after its log was corrupted.
+    An empty secret re-registers an existing member that was assigned a new ID after its log was
+    corrupted.
     """
 
     about: AuditContext

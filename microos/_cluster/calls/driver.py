@@ -4,13 +4,13 @@
        ▲                    │ response or failure                         │ inline: immediately
        └────── done ◀───────┘                                             └ otherwise: worker task
 
-There is one connection per remote process, regardless of which links carry it. Local calls also
-pass through a pair of connections, so they get the same deadlines and rejections and their bodies
-are copied, but no frames reach the network.
+There is one connection per remote process, regardless of which links carry its frames. Local calls
+also pass through a pair of connections, so they behave like remote calls: deadlines apply, calls
+can be rejected, and bodies are copied. However, their frames never reach the network.
 
-For speed, a call needs no task, cancel scope or channel on the caller's side, and a single alarm
-covers all deadlines. Internal requests that never block are served inline by the task that reads
-the link. Application handlers run in worker tasks (`handlers.py`).
+To minimize overhead, the caller creates no per-call task, cancel scope or channel, and a single
+timer enforces all deadlines. Internal requests that never block are served inline by the task that
+reads the link. Application handlers run in worker tasks (`handlers.py`).
 
 The simulator's `cores` layer runs this class on its event heap (`tests/sim/calls.py`).
 """
@@ -120,7 +120,7 @@ class CallDriver:
     # Endpoint registration.
 
     def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
-        """Register the handler for `endpoint`. It may block without delaying other calls.
+        """Register a handler for `endpoint`, which may block without delaying other calls.
 
         A `MicroosError` from the handler reaches the caller unchanged, and any other exception
         becomes a `RemoteError`.
@@ -161,14 +161,14 @@ class CallDriver:
     ) -> Callable[[], None]:
         """Start one attempt at a call, and return a function that cancels it.
 
-        Sending takes about 3 µs, and so does handling the response.
+        Sending the call and handling its response each take about 3 µs.
 
         Args:
             deadline: The deadline on this node's clock, in seconds.
-            done: Called once with the response or the error, unless the attempt is cancelled. This
-                can happen before `post` returns.
+            done: Called once with the response or the error, unless the attempt is cancelled. It
+                may be called before `post` returns.
             gather: Under load, batch the call with others from the same event loop iteration.
-            peer: The remote end, if the caller already has it.
+            peer: The callee's `CallPeer`, if the caller has already looked it up.
             on_start: Called with the peer and the call ID before the call is sent.
         """
         if peer is None:
@@ -304,8 +304,8 @@ class CallDriver:
     def died(self, node_id: NodeId) -> None:
         """Fail the calls to a node that gossip has declared dead, subject to `FailIfPeerDead`.
 
-        The node may just be overloaded, so its link is left open and the handlers for its calls
-        continue to run.
+        The node may just be overloaded, so its link is left open and local handlers continue to
+        serve the calls that it sent.
         """
         peer = self._peers.get(node_id)
         if peer is None or not peer.linked:

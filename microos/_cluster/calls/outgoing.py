@@ -15,11 +15,12 @@ from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
 Outcome = ResponseFrame | MicroosError
 
 FailIfPeerDead = bool | Callable[[], bool]
-"""Whether to fail a call if gossip declares the callee dead. A callable is evaluated at that point.
+"""Whether to fail a call if gossip declares the callee dead. If this is a callable, it is evaluated
+each time that happens.
 
 Application calls usually remain in flight, because a process that is suspended or is holding the
-GIL appears dead but will eventually respond. Internal requests fail, because they can be retried on
-another node.
+GIL appears dead but will eventually respond. Internal requests fail immediately, because they can
+be retried on another node.
 """
 
 

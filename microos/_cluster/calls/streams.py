@@ -5,12 +5,12 @@
                        ──────── ItemBatch(...) ─────────▶
 
 A stream belongs to a call, its *main call*, which can have one stream in each direction. The main
-call lasts as long as its streams do, so they inherit its deadline, its cancellation and its
-handling of a lost link, none of which is reimplemented here.
+call lasts as long as its streams do, so the streams rely on it for deadlines, cancellation and the
+handling of lost links.
 
 Pulling provides backpressure. The consumer requests the next batch when it starts reading the
-current one, so a slow consumer stalls its producer. At most two batches are buffered at the
-consumer, and one window at the producer.
+current one, so a slow consumer stalls its producer. The consumer buffers at most two batches, and
+the producer buffers at most one flow control window.
 
 `position` acknowledges all earlier items. If a response is lost, the consumer repeats its request
 and the producer resends the batch, so items are never lost, duplicated or reordered during the main
@@ -56,7 +56,7 @@ INTERNAL_ENDPOINT = f"{ITEMS_PREFIX}.internal"
 
 PULL_TIMEOUT = Backoff(10.0, 320.0)
 """Seconds before a consumer assumes that its pull request was lost and repeats it. The timeout
-doubles each time, because a large item may need longer on a slow link.
+doubles each time, because a large item may take longer to transfer over a slow link.
 """
 
 RETRY_DELAY = 0.05
@@ -309,7 +309,8 @@ class ItemReceiver(Handle, Generic[T]):
         """Return the next item.
 
         Raises:
-            MicroosError: If the stream failed, once all earlier items have been returned.
+            MicroosError: If the stream failed. The error is raised after all items that preceded
+                the failure have been returned.
         """
         return self.decode(await in_node(self.receive()))
 

@@ -3,8 +3,9 @@
     start ─▶ jobs ─▶ worker: job, job, job …      while no job blocks, one worker runs them all
                        └ a job blocks: the jobs behind it get their own workers
 
-Each job runs in a fresh, empty context. A handler therefore sees no context variables from a local
-caller, just as it sees none from a remote one, and any that it sets are discarded afterward.
+Each job runs in a fresh, empty context. A handler therefore never inherits context variables from
+its caller, whether local or remote, and any variables that the handler sets are discarded when it
+returns.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Lets the leader reconfigure the Raft group as nodes join, leave or fail.
 
 `raft/autopilot.py` computes the next change as a pure function of the leader's view. This module
-calls it periodically and proposes the result.
+calls that function periodically and proposes the resulting change.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class CommandGuard:
         """Strip any commands that belong to other members' sessions from a proposal.
 
         Raises:
-            RemoteProtocolError: If it contains a command that only the leader may append.
+            RemoteProtocolError: If the proposal contains a command that only the leader may append.
         """
         if any(map(is_reserved, message.data)):
             raise RemoteProtocolError(
@@ -58,7 +58,8 @@ class CommandGuard:
 
         Raises:
             RejectedError: If only the leader may append the command, or if the command uses a
-                session that the sender doesn't own, which would leave that session unusable.
+                session that the sender doesn't own. Accepting such a command would leave the
+                session unusable.
         """
         if is_reserved(data):
             raise RejectedError("this command is reserved for the leader")

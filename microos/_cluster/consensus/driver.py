@@ -9,11 +9,12 @@ The driver has three parts: `inbox.py` queues the core's input, `requests.py` ho
 reads that tasks are waiting for, and `storage.py` writes the log and the snapshots.
 
 Each turn drains the whole inbox before it checks any timers, so a node that was paused reads its
-messages before it suspects anyone. This also gives us group commit: all commands in a turn become
-one batch of entries, one message per follower and one disk write.
+messages before it suspects anyone. Draining the inbox also provides group commit: all commands in a
+turn form one batch of entries, which requires only one message per follower and one disk write.
 
-The commit index is piggybacked on the next entries, because many callers submit another command as
-soon as the previous one completes. It gets a message of its own (`announce`) only if none follow.
+The commit index is piggybacked on the next batch of entries, because many callers submit another
+command as soon as the previous one completes. The index is sent in a separate message (`announce`)
+only if no further entries follow.
 
 Two tasks call `turn` and `write_queued`. The simulator's `cores` layer calls them from its event
 heap instead (`tests/sim/member.py`), and overrides only the methods under "Scheduling".
@@ -70,7 +71,7 @@ from microos.settings import RaftSettings
 CALLER_STEPS = 3
 """The number of event loop iterations to wait for a caller to submit a follow-up command.
 
-A caller that acquires a lock and immediately releases it needs three.
+A caller that acquires a lock and immediately releases it needs three iterations.
 """
 
 

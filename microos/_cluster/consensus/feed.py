@@ -26,8 +26,9 @@ MEMBER_TIMEOUT = 2.0
 """Seconds before a client fails over from a member that is unresponsive, leaderless or removed."""
 
 PROBE_AGE = 1.0
-"""Seconds for which all probes of a member share one read barrier, so that the leader's load
-doesn't grow with the number of clients."""
+"""Seconds for which a member reuses one read barrier to respond to all probes, so that the leader's
+load doesn't grow with the number of clients.
+"""
 
 _Cluster = Annotated[bytes, msgspec.Meta(max_length=16)]
 _Epoch = Annotated[int, msgspec.Meta(ge=0)]

@@ -8,8 +8,8 @@ Recovering or restoring a cluster starts a new epoch. The previous epoch's files
 the node can keep its ID because no votes carry over to the new group.
 
 A corrupt log is never repaired by truncation, because the lost part may contain acknowledged votes
-and entries. Instead, its files are quarantined and the node rejoins as a learner under a new ID.
-The group later replaces the old ID.
+and entries. Instead, the log files are quarantined and the node rejoins as a learner under a new
+ID. The old ID is later replaced in the Raft configuration.
 """
 
 from collections.abc import Sequence
@@ -153,7 +153,7 @@ class NodeFiles:
     ) -> OpenLog:
         """Create a Raft log for a former observer, starting from another member's snapshot.
 
-        This replaces any existing log, but preserves its term and vote.
+        This replaces any existing log, but preserves the node's current term and vote.
         """
         log = await self.join(cluster)
         before = log.hard_state
@@ -165,7 +165,8 @@ class NodeFiles:
     async def begin_epoch(self, epoch: int, machines: CompositeMachine) -> OpenLog:
         """Start a new cluster epoch from the given state, with this node as the only voter.
 
-        This is atomic: a crash leaves either the old epoch or the new one.
+        The switch is atomic: after a crash, the node restarts in either the old epoch or the new
+        one.
         """
         voters = (self.identity.node_id,)
         configuration = machines.configuration = Configuration(voters=voters)

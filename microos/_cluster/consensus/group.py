@@ -139,8 +139,8 @@ class MemberGroup:
     async def wait_caught_up(self) -> None:
         """Wait until this node is in the Raft group and has applied all earlier commits.
 
-        When this returns, a restarted voter is responding to the leader and counts toward the
-        quorum again.
+        If this node is a voter that has restarted, it is responding to the leader and counts toward
+        the quorum again by the time this method returns.
         """
         while True:
             if self._is_member():

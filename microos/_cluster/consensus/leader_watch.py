@@ -1,7 +1,8 @@
 """Starts an election early when the leader's process is known to have exited.
 
 A lost link is inconclusive, but a refused connection or a new boot ID at the same address proves
-that the process has exited. In that case, a voter doesn't have to wait for its election timeout.
+that the process has exited. In that case, a voter can campaign without waiting for its election
+timeout to expire.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The interface through which features access the Raft log, regardless of this node's role.
 
 The underlying group object changes over time (`role.py`). It is None until the node joins a
-cluster. After that, it is a `MemberGroup` if the node stores a log replica, and a `ClientGroup`
-otherwise.
+cluster. After that, the object is a `MemberGroup` if the node stores a log replica, and a
+`ClientGroup` otherwise.
 """
 
 from __future__ import annotations
@@ -120,7 +120,8 @@ class ReplicatedLog:
     async def session(self, ttl: float, *, timeout: float) -> NodeSession:
         """Return this node's session for leases with the given TTL, opening one if necessary.
 
-        Both arguments are in seconds. The TTL is increased to a minimum of two election timeouts.
+        Both arguments are in seconds. A TTL shorter than two election timeouts is raised to that
+        minimum.
 
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
@@ -246,7 +247,7 @@ class ReplicatedLog:
     def digest(self) -> tuple[int, int] | None:
         """Return the applied index and a digest of all state machines, or None before joining.
 
-        Two nodes with the same index have the same digest. Cost: O(state).
+        Nodes that have applied the same index produce the same digest. Cost: O(state).
         """
         if self.group is None or not self.joined.is_set():
             return None
@@ -266,7 +267,8 @@ class ReplicatedLog:
     def volatile_majority(self) -> list[str]:
         """Return the names of the diskless voters if every quorum includes at least one of them.
 
-        In that case, a committed entry can be lost if all nodes stop. Otherwise, the list is empty.
+        With such a configuration, a committed entry can be lost if all nodes stop. The list is
+        empty if the voters with disks can form a quorum on their own.
         """
         members, configuration = self._members.all(), self.configuration
         if self._volatile[0] is not members or self._volatile[1] is not configuration:

@@ -3,18 +3,18 @@
     member ── feed: a snapshot, then each applied entry ─▶ the client's machines ─▶ features
            ◀── commands and read barriers ────────────────
 
-A client (`settings.client`) has no log and no vote, but it does hold the replicated state, so its
-features read config, locks and the ring locally, just as on any other node. It follows one member
-at a time, streaming state from it and sending commands to it. If that member stops, lags or loses
-its leader, the client fails over to another and resumes from the last entry it applied.
+A client (`settings.client`) has no log and no vote, but it does hold the replicated state, so it
+reads config, locks and the ring locally like any other node. The client follows one member at a
+time, which streams state to the client and accepts its commands. If that member stops, lags or
+loses its leader, the client fails over to another member and resumes from the last applied entry.
 
-An idle stream looks the same as a broken link. The client therefore probes its member every
-`PROBE_INTERVAL` seconds for an index that a majority has recently confirmed, and must have applied
-that index within `MEMBER_TIMEOUT`. Otherwise it reports its state as stale and moves on, so
+An idle stream is indistinguishable from a broken link. The client therefore probes the member every
+`PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
+hasn't applied that index within `MEMBER_TIMEOUT`, it reports its state as stale and fails over, so
 staleness goes undetected for at most `STALE_AFTER` seconds.
 
 An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
-snapshot from a member and starts its own log from it.
+snapshot from a member and initializes its own log from that snapshot.
 """
 
 from __future__ import annotations
@@ -356,7 +356,7 @@ class ClientGroup:
         Retries reuse the same (session, sequence), so the command is applied at most once.
 
         Raises:
-            NoQuorumError: If nothing was changed.
+            NoQuorumError: If no member accepted the command in time, so it had no effect.
             UncertainError: If the command was sent but timed out. It may still commit.
         """
         data, is_sent = encode(command), False

@@ -5,9 +5,10 @@
                                         └─ error or timeout ─▶ the next member
 
 A state machine that is registered with `members_only=True` is omitted from the snapshots and
-commands that clients and observers receive. They modify it with `kernel.log.execute`, like any
-other state machine, and read it through a `MemberQuery`. A member that can't confirm that its own
-state is current, for example because its disk is full, also forwards its queries to other members.
+commands that clients and observers receive. These nodes modify such a state machine with
+`kernel.log.execute` as usual, but read it through a `MemberQuery`. A member that can't confirm that
+its own state is current, for example because its disk is full, also forwards its queries to other
+members.
 """
 
 from __future__ import annotations

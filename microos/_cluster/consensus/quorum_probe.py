@@ -5,12 +5,13 @@
                                              neither ──────────────▶ cancel the wait
 
 Gossip needs several seconds to declare a silent member dead, which is too long for a process that
-is trying to exit. The ping covers elections, during which no barrier succeeds, and the barrier
-covers broken links, over which no ping arrives.
+is trying to exit. Two checks are needed: pings still succeed during an election, when read barriers
+fail, and a read barrier can still succeed when broken links prevent pings from arriving.
 
-The verdict can be wrong, because a stalled cluster looks like a dead one. It must therefore only
-end waits that are safe to abandon: an unreleased lease expires, and an unannounced departure is
-detected like a crash. It never interrupts application code or decides whether data is safe.
+The verdict can be wrong, because a stalled cluster looks like a dead one. The probe must therefore
+be used only for waits that are safe to abandon. For example, an unreleased lease eventually
+expires, and an unannounced departure is detected in the same way as a crash. The probe never
+interrupts application code or decides whether data is safe.
 """
 
 from __future__ import annotations

@@ -91,7 +91,8 @@ class RaftRequests:
             NoQuorumError: If no leader was known, so the command was never sent.
             UncertainError: If the command was sent but timed out. It may still commit.
             LimitError: If the command is too large, or the disk is full.
-            OverloadedError: If the queue stayed full until the deadline, so it was never sent.
+            OverloadedError: If the queue stayed full until the deadline, so the command was never
+                sent.
             RejectedError: If a command with the same (session, sequence) is already pending.
         """
         self._storage.check_writable()

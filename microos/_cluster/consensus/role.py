@@ -6,8 +6,9 @@
 
 The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters, plus up to
 `raft.learners` others. A node that has lost contact with the leader, or isn't in the group yet,
-asks a member whether the group has room for it, and becomes an observer if it doesn't. When an
-observer later appears in the configuration, it creates a log and rejoins the group.
+asks a member whether the group has room for another log replica. If the group is full, the node
+becomes an observer. When an observer later appears in the Raft configuration, it creates a log and
+rejoins the group.
 """
 
 from __future__ import annotations

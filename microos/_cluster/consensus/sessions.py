@@ -1,7 +1,8 @@
 """Sessions, which a node registers in the log and renews, and which the leader expires.
 
-A session carries leases and gives commands exactly-once semantics. The node and the leader each
-measure its TTL on their own monotonic clock, and the node uses a shorter period:
+A session holds leases and provides exactly-once semantics for commands. The owning node and the
+leader each measure the session's TTL on their own monotonic clock, and the node considers the
+session expired earlier than the leader does:
 
     node     sent ──────────────── ttl·(1 − drift) − margin ─▶ lost: locked blocks are cancelled
     leader        arrived ────────────────────────── ttl ────▶ ExpireSessions is proposed
@@ -9,27 +10,29 @@ measure its TTL on their own monotonic clock, and the node uses a shorter period
 The node therefore stops using a lock before another node can acquire it, provided that the two
 clock rates differ by less than `CLOCK_DRIFT_MAX`. This depends on three rules:
 
-- The leader acknowledges a keep-alive only after a heartbeat round that started after it arrived,
-  so a deposed leader never acknowledges one.
+- The leader acknowledges a keep-alive only after completing a heartbeat round that started after
+  the keep-alive arrived, so a deposed leader never acknowledges one.
 - Once a session's expiry has been proposed, none of its keep-alives are acknowledged.
 - A lost session stays lost, even if an acknowledgement arrives later.
 
-A new leader grants every session a full TTL from its own first commit, so repeated failovers could
-keep a dead session alive forever. To prevent that, the leader checkpoints the remaining time in the
-log once a session has been silent for half its TTL, and doesn't acknowledge that session again
-until the checkpoint has been cleared in the log. Gossip suspicion neither ends nor extends a
-session.
+A new leader resets every session's TTL when it commits its first entry, so repeated failovers could
+keep a dead session alive forever. To prevent that, the leader checkpoints a session's remaining
+time in the Raft log once the session hasn't been renewed for half its TTL. Further keep-alives for
+that session aren't acknowledged until the checkpoint's removal has been committed. Gossip suspicion
+neither ends nor extends a session.
 
 The node renews a session early enough to survive a lost message or an election
-(`renewal_interval`), and lets it expire once it has held no lock for a full TTL. If the node can
-prove that its previous process has exited, opening a session also ends that process's sessions.
+(`renewal_interval`), and stops renewing it once no lock has used it for a full TTL. If the node can
+prove that its previous process has exited, opening a new session also ends the sessions of the
+previous process.
 
-A session that carries leases is renewed only right after the application's event loop has run. To
-the cluster, a hung event loop therefore looks like a suspended process.
+A session that holds leases is renewed only if the application's event loop has just proved
+responsive. To the cluster, a hung event loop therefore looks like a suspended process.
 
-Keep-alives go to the leader. If the previous one went unacknowledged, or no leader is known, a
-second copy is relayed through another member, so that a single broken link doesn't cost a lease.
-The route has no effect on safety, because the node counts from the moment it sent the keep-alive.
+Keep-alives are sent directly to the leader. If the previous keep-alive wasn't acknowledged, or no
+leader is known, a second copy is relayed through another member, so that a single broken link
+doesn't cause a lease to expire. The route has no effect on safety, because the node measures the
+TTL from the moment it sent the keep-alive.
 
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
@@ -81,8 +84,8 @@ FORWARDER_BACKOFF = 30.0
 
 EXACT_TTLS = 16
 TTL_STEP = 1.25
-"""The first `EXACT_TTLS` distinct TTLs each use a separate session. Further TTLs are rounded up to
-a power of `TTL_STEP`, so that they can share sessions.
+"""The first `EXACT_TTLS` distinct TTLs each use a separate session. Any additional TTLs are rounded
+up to a power of `TTL_STEP`, so that locks with similar TTLs can share a session.
 """
 
 _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
@@ -104,8 +107,9 @@ class EventLoopHung(msgspec.Struct, frozen=True):
 def renewal_interval(ttl: float, election_timeout: float) -> float:
     """Return the number of seconds between renewals of a session.
 
-    The rest of the TTL covers a lost message, or an election including its fsyncs. A session whose
-    TTL spans many election timeouts is renewed three times per TTL.
+    The interval leaves enough of the TTL to recover from a lost message or to complete an election,
+    including its fsyncs. A session whose TTL spans many election timeouts is renewed three times
+    per TTL.
     """
     spare = ttl - 1.5 * election_timeout
     return max(retry_interval(election_timeout), min(spare / 2, ttl / 3))
@@ -158,8 +162,9 @@ class SessionManager:
         """Return this node's session with the given TTL, opening one if necessary.
 
         Args:
-            ttl: The TTL in seconds. It is increased to a minimum of two election timeouts, and
-                rounded up by at most 25% if this node's locks use many distinct TTLs.
+            ttl: The TTL in seconds. A TTL shorter than two election timeouts is raised to that
+                minimum. If this node's locks use many distinct TTLs, the value is also rounded up
+                by at most 25%.
             deadline: The deadline on the node's clock, in seconds.
 
         Raises:

@@ -5,9 +5,9 @@
       SnapshotPiece(transfer, offset, data) ─▶ …      ◀─ SnapshotAck(transfer, bytes so far)
                                                       ◀─ SnapshotAck(transfer, size): verified
 
-Only a small window of pieces is in flight, each no larger than 64 KiB, so a snapshot never delays
-Raft's own frames for long. The core sees a snapshot only after every byte has arrived and the
-digest matches.
+Each piece is at most 64 KiB, and only a few pieces are in flight at a time, so a snapshot never
+delays Raft's own frames for long. A snapshot is passed to the Raft core only after it has been
+fully received and its digest has been verified.
 """
 
 from collections.abc import Callable

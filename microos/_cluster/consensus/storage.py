@@ -1,7 +1,7 @@
 """Persists the Raft log, and compacts it with snapshots.
 
-A full disk only pauses writes. Any other error stops this member, because a failed fsync must never
-be retried.
+If the disk is full, writes are paused until space is available. Any other error stops this member,
+because a failed fsync must never be retried.
 """
 
 from __future__ import annotations
@@ -138,8 +138,9 @@ class RaftStorage:
         If the disk is full, the batches stay queued and this method returns after a delay.
 
         Raises:
-            StorageError, OSError: If the write failed, in which case any part of it may be on disk.
-                A failed fsync must never be retried, so don't call this method again.
+            StorageError, OSError: If the write failed, in which case the batches may have been
+                partially written. A failed fsync must never be retried, so don't call this method
+                again.
         """
         batches = self._writing = self.unwritten
         self.unwritten = []

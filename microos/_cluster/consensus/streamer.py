@@ -48,10 +48,10 @@ FEED_WAIT = 1.0
 """Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
 
 FEED_WAIT_BYTES = limits.MIB
-"""Delayed entries are flushed when they reach this size in bytes.
+"""Delayed entries are flushed when their total size reaches this many bytes.
 
-Members evict old entries from memory, and a client that fell too far behind would need a full
-snapshot.
+The limit is needed because members evict old entries from memory, so a client that fell too far
+behind would need a full snapshot.
 """
 
 FEED_BYTES = 256 * limits.KIB

@@ -1,7 +1,7 @@
 """Drives the bootstrap core (`raft/bootstrap.py`), through which the seeds agree on one cluster.
 
-An acceptor persists its promise before it responds. The core's safety depends on that, and on the
-list of acceptors being fixed.
+An acceptor persists its promise before it responds. The protocol's safety depends on this ordering
+and on a fixed list of acceptors.
 """
 
 from __future__ import annotations

@@ -80,8 +80,8 @@ class EpochMonitor:
     async def follow(self, group: MemberGroup) -> None:
         """Poll once per second for a member in a later epoch, and join that epoch.
 
-        This node switches only if it has lost its leader or the announcing member is a voter, so
-        that a faulty non-voter can't end a healthy epoch.
+        This node switches epochs only if it has lost contact with its leader or the announcing
+        member is a voter, so that a faulty non-voter can't end a healthy epoch.
         """
         identity = self._files.identity
         ours = InitialCluster(identity.cluster, identity.epoch)

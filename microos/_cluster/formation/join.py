@@ -4,7 +4,8 @@
     all seeds resolved ─▶ bootstrap a cluster with the other seeds (bootstrap.py)
     until then, or if no seed may vote ─▶ wait for a member to announce its cluster
 
-Every member announces its cluster in a gossip user state, which ends any bootstrap in progress.
+Every member announces its cluster in a gossip user state. A node that receives such an announcement
+abandons any bootstrap in progress.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 This is the last resort when a majority of the voters is permanently lost, or when an entry can't be
 applied. The other members join the new epoch automatically (`epochs.py`). Every number derived from
 the log includes the epoch, so fencing tokens and revisions keep increasing even if the new log
-lacks the last entries of the old one.
+is missing the old log's most recent entries.
 
 Entries beyond the last known commit index are applied too, because the lost voters may have
 committed them. Locks stay held until their sessions expire, so no lock ever has two owners.

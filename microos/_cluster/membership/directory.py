@@ -18,7 +18,8 @@ from microos.gossip.members import GossipMember, MemberState
 THROTTLE_ABOVE = 50
 """The cluster size above which membership change notifications are throttled.
 
-Handling a notification costs O(members), and starting a large cluster produces thousands of them.
+Handling a notification costs O(members), and starting a large cluster produces thousands of
+notifications.
 """
 
 THROTTLE_PER_MEMBER = 0.0002
@@ -70,10 +71,10 @@ class MemberDirectory:
     def possibly_running(self) -> list[GossipMember]:
         """Return the other members that may still be running, for use during shutdown.
 
-        This includes suspected members, because packet loss can cause every member to be suspected.
-        It also includes members that stop responding during the shutdown, unless their process is
-        known to have exited, because a network partition must not be mistaken for a full cluster
-        shutdown.
+        The result includes suspected members, because packet loss can cause every member to be
+        suspected. It also includes members that stop responding during the shutdown, unless their
+        process is known to have exited. Otherwise, a network partition could be mistaken for a full
+        cluster shutdown.
         """
         return [
             m

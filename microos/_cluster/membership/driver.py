@@ -1,11 +1,12 @@
 """Carries out the gossip core's effects: sends datagrams and frames, dials, and reports events.
 
-If there is a keyring, datagrams are encrypted. Those that can't be decrypted or are replays
-(`replay_guard.py`) are dropped and counted, and reported at most once a minute per source.
+Datagrams are encrypted if the node has a keyring. Undecryptable and replayed datagrams
+(`replay_guard.py`) are dropped and counted, and the drops are reported at most once a minute per
+source.
 
-Sending never blocks: a datagram is sent or dropped, and a frame is queued or dropped. A turn is
-therefore a synchronous function, called after every input. Only dials and writes to the member file
-can block, and they run in their own tasks.
+Sending never blocks: a datagram that can't be sent immediately is dropped, as is a frame that can't
+be queued. `turn` is therefore synchronous, and is called after every input. Only dials and writes
+to the member file can block, and they run in their own tasks.
 
     socket ─▶ up to 64 datagrams ─▶ receive ┐
     links  ─▶ frame, LinkLost ─────▶ receive├─ turn ─▶ datagrams, frames, dials, events

@@ -3,7 +3,8 @@
     starting ─▶ ready ─▶ draining      plus the services that have failing health checks
 
 The announcement is a gossip user state, typically 20 bytes long, and is sent only when it changes.
-Detailed check results stay on their node (`monitor/_monitor.py`).
+Detailed health check results are not gossiped; they remain on the node that ran the checks
+(`monitor/_monitor.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ STATE_HEALTH = 3
 UNHEALTHY_MAX = 32
 """The maximum number of unhealthy services in an announcement.
 
-Any further services appear healthy, so their callers only discover the problem when calls fail.
+Unhealthy services beyond this limit appear healthy to other nodes, so callers don't discover the
+problem until their calls fail.
 """
 
 Phase = Literal["starting", "ready", "draining"]
@@ -95,7 +97,7 @@ class HealthAnnouncer:
     def enter(self, phase: Phase) -> None:
         """Announce a lifecycle phase, unless this node is already in a later one.
 
-        That can happen because a node may start draining before it becomes ready.
+        For example, a node may start draining before it becomes ready.
         """
         if PHASES.index(phase) > PHASES.index(self.phase):
             self._announce(phase=phase, since=self._clock.wall())

@@ -1,9 +1,9 @@
 """Protects encrypted datagrams against replay attacks.
 
-A sliding window detects replays once the receiver knows the sender's counter, but a freshly started
-node doesn't know it. It therefore accepts a sender's packets only after a challenge-response
-exchange with the current process, and the counter of the response opens the window. Packets sent
-shortly before that are buffered until the response arrives.
+A sliding window detects replays once the receiver knows the sender's current packet counter, but a
+freshly started node has no such state. The receiver therefore accepts a sender's packets only after
+the sender has responded to a fresh challenge, and initializes the window from the packet counter of
+that response. Packets that arrive during the handshake are buffered until it completes.
 
     a                                   b
       Ping ───────────────────────────▶   a is unknown: buffer the Ping
@@ -12,9 +12,9 @@ shortly before that are buffered until the response arrives.
            ◀─────────────────────────── Ack, response 23
 
 The exchange uses *contacts*, which are encrypted datagrams flagged with `wire.FLAG_CONTACT`. Their
-24-byte payload holds the receiver's boot ID, a response and a challenge, with 0 meaning none. A
-recorded response is useless because it matches an earlier process's challenge. Every challenge gets
-a response, since responding reveals nothing.
+24-byte payload holds the receiver's boot ID, a response and a challenge, with 0 meaning none.
+Replaying a recorded response has no effect, because it matches only a challenge issued by an
+earlier process. A node responds to every challenge, since the response reveals no secrets.
 """
 
 from __future__ import annotations

@@ -102,9 +102,9 @@ class RingOwnership:
     def _supersede_predecessor(self) -> None:
         """Raise this process's incarnation number above that of the node's previous process.
 
-        The number can regress if the member file is lost. After a full cluster restart, gossip no
-        longer remembers the old number, so the ring would permanently reject this process as
-        outdated.
+        The incarnation number can regress if the member file is lost. After a full cluster restart,
+        gossip no longer remembers the old number, so without this step the ring would permanently
+        reject this process as outdated.
         """
         incarnation, boot = self.machine.state.newest.get(self.owner.node_id, (0, self.owner.boot))
         if boot != self.owner.boot:

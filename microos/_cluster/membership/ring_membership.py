@@ -5,7 +5,7 @@
     member table ─▶ AutopilotDriver (on the leader), VoteHandover
 
 A departing node first announces that it is giving up its slots. It keeps serving requests until
-other nodes have replicated and taken over all of them.
+other nodes have replicated and taken over all of those slots.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class RingMembership:
     def with_log(self) -> list[NodeId]:
         """Return the live members that store a replica of the Raft log. Cost: O(members).
 
-        Members that aren't ready are only included if none of them is ready.
+        If any of these members are ready, only the ready ones are returned.
         """
         able = [
             member

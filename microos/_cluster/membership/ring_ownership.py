@@ -7,8 +7,8 @@
                   ▲
                   └ member table, owners' reports
 
-`ring/epochs.py` applies the commands, and `ring/planner.py` decides which one to issue next. This
-module connects the two to the log, the clock and the leader election.
+`ring/epochs.py` applies the commands, and `ring/planner.py` decides which command to issue next.
+This module connects both of them to the Raft log, the clock and the leader election.
 """
 
 from __future__ import annotations
@@ -149,8 +149,8 @@ class OwnershipProposer:
     def report(self, report: InSyncReport) -> None:
         """Process an owner's replica status report. This is a no-op except on the leader.
 
-        Owners resend their reports while any of their slots is changing owners, so a new leader
-        also receives them.
+        Owners resend their reports while any of their slots is changing owners, so a newly elected
+        leader also receives the reports.
         """
         if self._planner is not None:
             self._planner.receive(report, self.clock.now())

@@ -1,9 +1,10 @@
 """Resolves the configured seeds, diagnoses their problems, and derives the bootstrap acceptors.
 
 A seed has the form `HOST:PORT`, where the host may be a DNS name that doesn't resolve yet or that
-has several addresses. Gossip joins through every address found. As long as any of them has no known
-member, the names are resolved again in case the seeds have moved. Bootstrap waits until all names
-have resolved, because every node must use the same list of acceptors.
+resolves to several addresses. Gossip attempts to join through every resolved address. As long as
+any of these addresses doesn't belong to a known member, the names are resolved again in case the
+seeds have moved. Bootstrap waits until all names have resolved, because every node must use the
+same list of acceptors.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tracks the data that a stopping node still has to hand over to the remaining nodes.
 
-Features move their own data. Each registers a function that returns its `HandoverBacklog`
+Each feature transfers its own data. It registers a function that returns its `HandoverBacklog`
 (`kernel.shutdown.add_handover`), and `HandoverTracker` polls these functions to decide when the
 node may exit:
 

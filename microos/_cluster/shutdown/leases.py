@@ -6,8 +6,9 @@
        │       the grace period ends: sessions that still protect code are left to expire
     done       the cluster has acknowledged the releases
 
-Locks, leaderships and partitions are released by their owners as soon as their own code finishes,
-and their sessions are renewed until then. This module only decides how long the node waits.
+Locks, leaderships and partitions are each released by their owner as soon as the protected code
+finishes, and the underlying sessions are renewed until then. This module doesn't release anything
+itself; it determines how long the node waits.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
     leadership and, if necessary, the Raft vote move         `vote_handover.py`
     gossip announces the departure, and all links close
 
-`abort` cuts the waits for application code and for data short.
+`abort` stops waiting for application code and for the data handover.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ class ShutdownSequence:
     def on_stop(self, task: Callable[[float], Awaitable[None]]) -> None:
         """Run `task` when a shutdown begins, to stop application code.
 
-        All such tasks run concurrently. Each receives the end of the grace period on the node's
-        clock and must return soon after it. An aborted shutdown cancels them.
+        All such tasks run concurrently. Each receives the grace period's deadline, on the node's
+        clock, and must return soon after that deadline. Aborting the shutdown cancels the tasks.
         """
         self._on_stop.append(task)
 

@@ -8,9 +8,9 @@ the group. The leader makes these changes (`raft/autopilot.py`); this module onl
 Gossip is too slow to coordinate voters that shut down concurrently: each would assume that the
 others are staying, and the group would lose its quorum. A node therefore marks itself as departing
 first, and then queries the other voters directly (`_cluster/consensus/quorum_probe.py`). As in
-Dekker's algorithm, at least one of any two nodes sees the other's mark. For the same reason, a
-learner waits until the leader knows of its departure, because it could otherwise be promoted just
-as it exits.
+Dekker's algorithm, if two nodes do this concurrently, at least one of them sees that the other is
+departing. For the same reason, a learner waits until the leader has been notified of its departure,
+because the learner could otherwise be promoted just as it exits.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ STOP_TIMEOUT = 5.0
 LEAVE_TIMEOUT = 20.0
 """Like `STOP_TIMEOUT`, but for a node that is leaving permanently.
 
-It is longer so that a sole voter outlasts a brief partition, because the other nodes could never
-elect a leader without it.
+This timeout is longer so that a sole voter can wait out a brief network partition. If that voter
+exited first, the other nodes could never elect a leader.
 """
 
 
@@ -178,8 +178,8 @@ class VoteHandover:
     def _may_any_return(self) -> bool:
         """Return whether a Raft group member is considered dead but could still return.
 
-        A member whose process is known to have exited, because it refused a connection, can only
-        return if it has a data directory.
+        A member whose process is known to have exited, because it refused a connection, can return
+        only if it has a data directory.
         """
         views = self._members.adverts.group()
         ended = {m.node_id for m in self._members.all() if m.is_refused}

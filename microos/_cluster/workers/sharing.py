@@ -6,7 +6,7 @@
 
 To the cluster, a takeover is an ordinary restart of that member, so the application's own node
 never changes its identity or role. Only the holder of the directory's lock can create a cluster,
-which rules out a second one however many workers start simultaneously.
+so workers that start simultaneously can never create separate clusters.
 
 `siblings.py` implements the underlying files and locks.
 """
@@ -95,8 +95,8 @@ class DirectorySharing:
     async def _take_over(self, own: Kernel) -> None:
         """Take over as the directory's member once the directory lock is released.
 
-        This task keeps running while `own` shuts down, because its handlers and its data handover
-        depend on the Raft log.
+        This task keeps running while `own` shuts down, because that node's handlers and data
+        handover depend on the Raft log.
         """
         clock, reported = own.runtime.clock, ""
         while True:
@@ -147,8 +147,8 @@ class DirectorySharing:
         """Use the live sibling workers as seeds for `node`.
 
         If `node` is the directory's member, also remove the workers that have exited. Every process
-        publishes its address before it reads the other registrations, so at least one of any two
-        processes discovers the other.
+        publishes its address before it reads the other registrations, so if two processes start
+        concurrently, at least one of them discovers the other.
         """
         clock, changed = node.runtime.clock, trio.Event()
         node.members.on_change(lambda: changed.set())

@@ -4,12 +4,13 @@
     DIRECTORY/workers/             locked briefly to read or change the files below
     DIRECTORY/workers/PID-RANDOM   a process's `WorkerRegistration`, locked while its node is open
 
-The directory is `data_dir`. Without one, a server's workers share a temporary directory in the
-user's private runtime directory (`_net/local.py`), named after their parent process and their
-services.
+The directory is `data_dir`. If that setting is absent, a server's workers share a temporary
+directory under the user's private runtime directory (`_net/local.py`). Its name is derived from the
+workers' parent process and services.
 
-The OS releases a lock when its process exits, however it exits. A registration is therefore live
-for exactly as long as it is locked, and neither a reused PID nor a leftover file can fool us.
+The OS releases a lock when the process that holds it exits, even after a crash. A registration is
+therefore live for exactly as long as it is locked, and neither a reused PID nor a leftover file can
+be mistaken for a running worker.
 """
 
 import fcntl
@@ -78,8 +79,8 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     def conflict(self, other: "WorkerRegistration") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
 
-        Secrets and services only need to overlap, because old and new workers run side by side
-        while a deployment rotates a secret or adds a service.
+        The two workers' secrets and services must overlap but needn't be identical, because old and
+        new workers run side by side while a deployment rotates a secret or adds a service.
         """
         if other.network != self.network:
             return "that process runs on another machine or in another container"
@@ -435,8 +436,8 @@ def parent_server() -> int | None:
 def has_reached_request_limit() -> bool:
     """Return whether the server is recycling this worker, and will therefore start another.
 
-    Neither gunicorn nor uvicorn exposes this to the application, so we inspect the object that
-    handles SIGTERM.
+    Neither gunicorn nor uvicorn exposes this information to the application, so we inspect the
+    object that handles SIGTERM.
     """
     server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     with suppress(AttributeError, TypeError):
