@@ -45,8 +45,10 @@ class Account(msgspec.Struct, frozen=True):
     metadata: Mapping[str, str]
     """Custom claims that are copied into the account's tokens."""
     has_secret: bool
-    """Whether the account has a secret. A public client has none, and only obtains tokens on behalf
-    of the users who log in through it.
+    """Whether the account has a secret.
+
+    A public client has no secret, and can obtain tokens only on behalf of the users who log in
+    through it.
     """
     is_user: bool
     """Whether the account belongs to a person, who authenticates on the login page."""
@@ -117,8 +119,8 @@ class Accounts(Handle):
             secret: The password or client secret, which is random by default. An empty string
                 creates a public client, such as a single-page application, through which users can
                 log in.
-            scopes: The scopes that the account's tokens may carry; none by default. `admin` grants
-                every admin operation.
+            scopes: The scopes that the account's tokens may carry; none by default. The `admin`
+                scope grants access to all admin operations.
             user: Whether the account belongs to a person who uses the login page. Defaults to
                 false.
             redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
@@ -149,8 +151,8 @@ class Accounts(Handle):
     ) -> None:
         """Change an account. Properties that you leave as None are unchanged.
 
-        Changing the secret, removing a scope or disabling the account immediately invalidates its
-        tokens.
+        The account's tokens are invalidated immediately if you change its secret, remove a scope or
+        disable the account.
 
         Args:
             name: The account's name.
@@ -162,7 +164,8 @@ class Accounts(Handle):
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ConflictError: If there is no such account (`absent`), or it was changed concurrently.
+            ConflictError: If there is no such account (`absent`), or if the account was modified
+                concurrently.
             RejectedError: If the change would leave an enforced policy without an administrator.
             ValueError: If an argument is invalid.
         """
@@ -207,7 +210,7 @@ class Accounts(Handle):
             name: The account's name.
             secret: The password or client secret to check.
             address: The IP address of the client that sent the secret, or an empty string for a
-                local process. After ten failures for an account, that client is limited to one
+                local process. After ten failed attempts on an account, the client is limited to one
                 attempt every ten seconds. By default, attempts are not rate-limited.
 
         Raises:
@@ -219,7 +222,7 @@ class Accounts(Handle):
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
         """Grant an account the `admin` scope and a new secret, and return that secret.
 
-        This restores access after all administrators' secrets have been lost.
+        Use this method to regain access after all administrators' secrets have been lost.
 
         Args:
             name: The account to recover. It is created if it doesn't exist.

@@ -4,11 +4,12 @@
     token = await node.auth.issue("billing", secret)
     await node.auth.policy.allow("orders.*", source="web")
 
-Every node holds a replica of the accounts and public keys, so it can issue and verify tokens
+Accounts and public keys are replicated to every node, so any node can issue and verify tokens
 locally. Only logins, revocations and changes to accounts or rules go through the Raft log.
 
-A service whose settings name an account (`auth.client_id`) always holds a valid token. Its outgoing
-calls carry that token, except for calls on behalf of a user, which carry the user's token.
+If a service is configured with a service account (`auth.client_id`), its token is renewed
+automatically and attached to outgoing calls. Calls made on behalf of a user carry the user's token
+instead.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ from microos.errors import UnauthorizedError
 class Auth(Handle):
     """Issues, verifies and revokes JWT access tokens (RFC 9068).
 
-    Access this object as `node.auth` rather than instantiating it. Tokens require the `auth` extra
-    and a cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take effect; the
-    other methods are always safe to cancel.
+    Access this object as `node.auth` rather than instantiating it. Token support requires the
+    `auth` extra and a cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take
+    effect; the other methods are always safe to cancel.
 
     Example:
         >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
@@ -92,8 +93,8 @@ class Auth(Handle):
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
             address: The client's IP address, for rate limiting as in `accounts.authenticate`. By
                 default, attempts are not rate-limited.
-            issuer: The URL of the authorization server that returns the token, for its `iss` claim;
-                `issuer()` by default. Every node accepts the token in either case.
+            issuer: The authorization server URL to use as the token's `iss` claim; `issuer()` by
+                default. Every node accepts the token regardless of this value.
 
         Raises:
             TypeError, ValueError: If an argument is invalid.
@@ -114,7 +115,7 @@ class Auth(Handle):
     async def verify(self, token: str) -> Identity:
         """Verify an access token and return the identity that it proves.
 
-        This performs no I/O unless the token's signing key is new to this node.
+        This method performs I/O only if the node hasn't received the token's signing key yet.
 
         Args:
             token: The encoded JWT, without a `Bearer` prefix.
@@ -133,7 +134,7 @@ class Auth(Handle):
 
         Args:
             token: The token to revoke. Invalid tokens are ignored.
-            client: The account of the OAuth client that requests the revocation. It needs the
+            client: The account of the OAuth client that requests the revocation. A client needs the
                 `admin` scope to revoke another client's tokens. By default, any token can be
                 revoked.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -202,7 +203,7 @@ class Auth(Handle):
     def audit(self, *, limit: int = 100) -> tuple[AuditRecord, ...]:
         """Return recent logins and changes to accounts, rules, keys and machines, newest first.
 
-        Every node holds the same records, so this needs no I/O.
+        The records are replicated to every node, so this method does no I/O.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.

@@ -1,6 +1,6 @@
 """`node.auth.cluster`: join tokens, admitted machines and the cluster's own keys.
 
-The protocol behind this API is in `_cluster/admission/`.
+The underlying protocol is implemented in `_cluster/admission/`.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
     joined: float
     """The Unix time at which the machine was admitted."""
     until: float
-    """The Unix time at which the machine's certificate expires unless it is renewed. For a revoked
-    machine, this is the time of revocation.
+    """The Unix time at which the machine's certificate expires unless it is renewed.
+
+    For a revoked machine, this is the time of revocation.
     """
     is_revoked: bool
     """Whether the machine's membership has been revoked."""
@@ -55,10 +56,10 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
 class ClusterCredentials(Handle):
     """The credentials of the cluster's machines, available as `node.auth.cluster`.
 
-    Don't instantiate this class. Except for `machines`, its methods raise `RejectedError` if the
-    cluster uses a shared secret instead of join tokens. Writes go through the Raft log and can
-    raise `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or
-    may not take effect.
+    Don't instantiate this class. All methods except `machines` raise `RejectedError` if the cluster
+    uses a shared secret instead of join tokens. Writes go through the Raft log and can raise
+    `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
+    not take effect.
 
     Example:
         >>> settings = microos.Settings.local(name="first", bootstrap="tokens", data_dir="data")
@@ -82,8 +83,8 @@ class ClusterCredentials(Handle):
         """Return a token with which a new machine can join: `Settings.load(join_token=…)`.
 
         Args:
-            services: The only services that the machine may announce. By default, it is
-                unrestricted.
+            services: If given, the machine may announce only these services. By default, it may
+                announce any service.
             ttl: Seconds until the token expires. Defaults to one hour.
             uses: The number of machines that can join with the token. Defaults to 1.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -107,8 +108,8 @@ class ClusterCredentials(Handle):
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
         """Permanently revoke a machine's membership.
 
-        All members disconnect from the machine and rotate the key that they shared with it. Unused
-        join tokens are invalidated too, because the machine may have created them.
+        All members disconnect from the revoked machine, and the shared cluster key is rotated.
+        Unused join tokens are invalidated too, because the machine may have created them.
 
         Args:
             node: The name or ID of the machine's node.
@@ -132,7 +133,7 @@ class ClusterCredentials(Handle):
 
     @any_thread
     def secret(self) -> str:
-        """Return the secret that currently encrypts backups. You need it to restore them."""
+        """Return the current backup encryption secret, which you need to restore a backup."""
         return format_key(self._admission().keys.secrets.first)
 
     @any_thread

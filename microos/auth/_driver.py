@@ -1,8 +1,8 @@
 """The internal driver for `auth`, which applies the replicated accounts and rules to this node.
 
 `Access` (`_security/access.py`) makes every authorization decision, but belongs to a lower layer
-and can't import this package. The driver supplies it with the current rules, token verification and
-the service's own token.
+and can't import this package. This driver therefore provides it with the current rules, a token
+verifier and the service account's token.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class AuthDriver(Handle):
         Args:
             scope: The required scope, which is enforced in every policy mode. The `admin` scope is
                 always sufficient.
-            changes: A description of what the operation changes, which is logged together with the
-                account.
+            changes: A description of the operation's changes, to be logged with the caller's
+                account name.
 
         Raises:
             UnauthorizedError: If the token is invalid (`unauthenticated`) or lacks the scope.

@@ -1,7 +1,7 @@
 """Issues and verifies access tokens.
 
-Any node can issue and verify tokens without contacting other nodes. Only signing key rotation,
-which happens every 30 days, requires a write to the Raft log.
+Any node can issue and verify tokens without contacting other nodes. A write to the Raft log is
+needed only to rotate the signing key, which happens every 30 days.
 """
 
 from __future__ import annotations

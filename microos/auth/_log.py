@@ -37,8 +37,9 @@ class AuthLog:
         self.machine = AuthMachine()
         self._catching_up = trio.Lock()
         self._caught_up = -inf
-        """The start time of the last attempt to catch up or, if it failed, the earliest time for
-        the next attempt.
+        """When the last attempt to catch up with the Raft log started.
+
+        After a failure, this is instead the earliest time at which to retry.
         """
         self._is_current = False
         """Whether the last attempt to catch up succeeded."""
@@ -61,7 +62,7 @@ class AuthLog:
         return await self._kernel.log.execute(AuthMachine, command, timeout=timeout)
 
     async def catch_up(self) -> bool:
-        """Wait until all committed entries are applied locally, and return whether that worked.
+        """Wait until all committed entries are applied locally, and return True on success.
 
         Concurrent callers share a single attempt, and a failure is cached for `RETRY_DELAY`
         seconds.

@@ -29,7 +29,7 @@ from microos.errors import NoQuorumError, UnauthorizedError
 class Logins(Handle):
     """The steps of the OAuth 2 authorization code flow, available as `node.auth.logins`.
 
-    You only need these methods if you build your own login page. Don't instantiate this class. Each
+    You need these methods only if you build your own login page. Don't instantiate this class. Each
     step goes through the Raft log and can raise `NoQuorumError`, `UncertainError` or
     `OverloadedError`. If a step is cancelled, it may or may not take effect.
 
@@ -164,12 +164,12 @@ class Logins(Handle):
     async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
         """Reject an unknown code or refresh token without submitting a command.
 
-        Public clients don't authenticate, so anyone could otherwise flood the Raft log.
+        Public clients don't authenticate, so without this check anyone could flood the Raft log.
 
         Raises:
             UnauthorizedError: If the code or token is unknown (`invalid_grant`).
-            NoQuorumError: If it isn't in the local replica and this node cannot catch up with the
-                Raft log.
+            NoQuorumError: If the code or token isn't in the local replica and this node cannot
+                catch up with the Raft log.
         """
         if is_known():
             return
@@ -202,9 +202,9 @@ class Logins(Handle):
 def login_of(refresh_token: str) -> str | None:
     """Return the ID of a refresh token's login, or None if the string is not a refresh token.
 
-    The login ID appears in access tokens, so every service can read it. The ID is therefore a hash
-    of the refresh token's prefix, so that a service cannot forge a refresh token and thereby revoke
-    the login.
+    The login ID appears in access tokens, so every service can read it. To prevent a service from
+    revoking the login by forging a refresh token, the ID is a hash of the token's prefix rather
+    than the prefix itself.
     """
     start, dot, secret = refresh_token.partition(".")
     is_refresh_token = dot and secret and "." not in secret and len(start) == 24

@@ -6,12 +6,13 @@ A login is a family of rotating refresh tokens, of which only the newest is vali
                          ▲                           │
                          └─ ends ◀── token 1 or the code is reused, so it must have leaked
 
-A client that misses the response will send the same token again, so the latest refresh can be
-retried once within `RETRY_WINDOW`. The retry invalidates the token in the lost response. If the
-retry actually came from an attacker, the real client is left with that invalidated token, and its
-next refresh revokes the login.
+If the response to a refresh request is lost, the client resends the same token. The most recent
+refresh may therefore be retried once within `RETRY_WINDOW`. The retry invalidates the token in the
+lost response. If the retry actually came from an attacker, the legitimate client holds the
+invalidated token, and the login is revoked when that client next tries to refresh.
 
-Expiry is measured in log time, so all nodes agree on it. Log time stops while the cluster is down.
+Expiry is based on the timestamps in the Raft log, so all nodes agree on when an entry expires.
+These timestamps don't advance while the cluster is down.
 
 Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
 """
@@ -67,8 +68,10 @@ ACCESS_TOKEN_TTL_MAX = 3600
 """The maximum TTL of an access token, in seconds."""
 
 REVOCATION_RETENTION = ACCESS_TOKEN_TTL_MAX + 2 * int(LEEWAY)
-"""Seconds for which replaced keys and revocations are retained. The leeway counts twice, because
-the issuer's clock may be fast and the verifier's slow.
+"""Seconds for which replaced keys and revocations are retained.
+
+The clock skew leeway is added twice, because the issuer's clock may be ahead while the verifier's
+is behind.
 """
 
 CODE_TTL = 600
@@ -84,8 +87,10 @@ LOGINS_PER_ACCOUNT = 100
 """When the login table is full, eviction starts with accounts that exceed this number of logins."""
 
 LOGIN_ACTIONS = ("log in", "end login", "revoke token")
-"""Any user can trigger these actions, so they are recorded in a separate audit trail, where they
-can't evict other records.
+"""The actions that any user can trigger.
+
+They are recorded in a separate audit trail, so that a flood of logins can't evict other audit
+records.
 """
 
 

@@ -1,7 +1,8 @@
 """The records and commands of the auth state machine, as stored in the Raft log.
 
-Commands never contain plaintext secrets. Passwords and client secrets are Argon2id hashes, codes
-and refresh tokens are SHA-256 digests, and private keys are encrypted with the cluster secret.
+Commands never contain plaintext secrets. Passwords and client secrets are hashed with Argon2id,
+authorization codes and refresh tokens are hashed with SHA-256, and private keys are encrypted with
+the cluster secret.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """A SHA-256 digest or another 32-byte value."""
 
 LogTime = Annotated[int, msgspec.Meta(ge=0)]
-"""Log time in microseconds. It has no upper bound, because a login may expire after the latest time
-that a Raft log entry can carry (`raft/messages.py`).
+"""A Raft log timestamp in microseconds.
+
+It has no upper bound, because a login's expiry time may exceed the maximum timestamp of a Raft log
+entry (`raft/messages.py`).
 """
 
 
@@ -30,13 +33,15 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
 
     name: Name
     secret: Text = ""
-    """The hash of the account's password or client secret. It is empty for a public client, which
-    only obtains tokens for the users who log in through it.
+    """The hash of the account's password or client secret.
+
+    It is empty for a public client, which can obtain tokens only on behalf of the users who log in
+    through it.
     """
     scopes: Strings = ()
     """The scopes that the account's tokens may carry."""
     redirects: Strings = ()
-    """The registered redirect URIs. Without any, a client can't use the login flow."""
+    """The registered redirect URIs. A client needs at least one to use the login flow."""
     metadata: Metadata = {}
     """Custom claims that are copied into the account's tokens."""
     is_user: bool = False

@@ -1,7 +1,8 @@
 """Keeps the service account's token (`auth.client_id`) valid, so that calls can always carry it.
 
-A task renews the token before it expires, or immediately if a change to the account invalidates it.
-Calls that are denied in the meantime wait for the new token and are retried with it.
+A background task renews the token before it expires, and replaces it immediately if it is
+invalidated by an account change. Calls that are denied in the meantime are retried once the new
+token is available.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Computing a hash uses 19 MiB of memory and takes about 30 ms, so callers run these functions in a
 worker thread.
 
-An operator who has lost every password can recover an account with the cluster secret. The proof of
-knowing that secret is the account's name, encrypted with it.
+An operator who has lost every password can recover an account with the cluster secret. The operator
+proves knowledge of that secret by using it to encrypt the account name.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ MEMORY = 19 * 1024
 ROUNDS = 2
 
 DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
-"""A dummy hash that is verified for unknown accounts, so that rejecting them takes as long as
-rejecting a wrong password.
+"""A dummy hash to verify against if the account doesn't exist, so that rejecting an unknown account
+takes as long as rejecting a wrong password.
 """
 
 
 RECOVERY_PREFIX = b"\xc1microos recover 1 "
-"""The domain separator for recovery proofs. No other encrypted value can start with it, because
-MessagePack never uses the byte 0xC1.
+"""The domain separator for recovery proofs.
+
+No other encrypted payload can start with this prefix, because MessagePack never uses the byte 0xC1.
 """
 
 

@@ -1,8 +1,8 @@
 """Verifies passwords and client secrets, and rate-limits brute-force attempts.
 
-Failures are counted per account and client network, because a per-account limit alone would let
-anyone lock a user out. The login page, the other HTTP endpoints and the command line all share the
-limit.
+Failed attempts are counted separately for each (account, client network) pair, because a
+per-account limit alone would let anyone lock a user out. The login page, the other HTTP endpoints
+and the command line all share the same rate limit.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ class AuthenticationFailed(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "wrong_secret")
 
     account: str
-    """The account's name, or an empty string if there is no such account. Unknown names aren't
-    logged, because they may be passwords typed into the wrong field.
+    """The account's name, or an empty string if there is no such account.
+
+    Unknown names aren't logged, because they may be passwords typed into the wrong field.
     """
 
 
@@ -110,8 +111,9 @@ class GuessLimiter:
 
     def __init__(self) -> None:
         self._due: dict[tuple[str, bytes], float] = {}
-        """The time at which the bucket of each (account, network) pair will be empty. Entries are
-        ordered by their most recent failure.
+        """Maps each (account, network) pair to the time at which its leaky bucket will be empty.
+
+        Entries are ordered by their most recent failure.
         """
 
     def check(self, name: str, address: str, now: float) -> None:

@@ -3,13 +3,13 @@
     header   {"alg": "Ed25519", "typ": "at+jwt", "kid": …}
     claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster
 
-`sid` identifies the login, and `rev` is the Raft log revision at which the token was issued. Each
-account records the revision from which its tokens are valid, so changing a password invalidates
-them without a revocation list.
+`sid` identifies the login, and `rev` is the Raft log revision at which the token was issued. The
+cluster stores a minimum valid `rev` for each account, so a password change invalidates all older
+tokens without the need for a revocation list.
 
-A token issued over HTTP has the authorization server's URL as `iss` (RFC 9068, §2.2). Unless
-`auth.issuer` is set, that URL differs from node to node, so the token also names its `cluster`, and
-nodes verify that claim instead.
+A token issued over HTTP uses the authorization server's URL as its `iss` claim (RFC 9068, §2.2).
+Unless `auth.issuer` is set, that URL differs from node to node, so the token also includes a
+`cluster` claim, which nodes verify instead of `iss`.
 
 This is the only module that imports joserfc.
 """
@@ -135,7 +135,7 @@ class TokenCodec:
     def changed(self) -> None:
         """Invalidate the cache after a change to the accounts, keys or revocations.
 
-        Signatures only need to be verified again if a key has been removed.
+        Signatures need to be verified again only if a signing key has been removed.
         """
         self._known.clear()
         if not self._public.keys() <= self._machine.keys.keys():
@@ -156,7 +156,7 @@ class TokenCodec:
         ttl: float,
         issuer: str = "",
     ) -> str:
-        """Return a new token. Its `iss` claim is `issuer`, or by default the cluster's name."""
+        """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
         if self._private[0] != key.id:
             jwk = _jwk(key.public, keyring.decrypt_value(key.encrypted_key))
             self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))

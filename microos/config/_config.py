@@ -1,12 +1,12 @@
 """`Config`: the public API for the configuration documents that are replicated to every node.
 
-A path names a document and, optionally, a field within it: `orders.limits.per_minute` is the field
-`limits.per_minute` of the document `orders`. Reads are local and never touch the network. Writes go
-through the Raft log and are applied exactly once. Writing one field doesn't affect the other
-fields, so nodes can update different fields of a document concurrently.
+A path identifies a document and, optionally, a field within it: `orders.limits.per_minute` is the
+field `limits.per_minute` of the document `orders`. Reads are local and never touch the network.
+Writes go through the Raft log and are applied exactly once. Writing one field doesn't affect the
+other fields, so nodes can update different fields of a document concurrently.
 
-Reads merge the cluster's documents with those from files, a URL, environment variables and
-overrides (`_resolver.py`).
+When a value is read, the cluster's documents are merged with local sources: files, a URL,
+environment variables and overrides (`_resolver.py`).
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ConfigItem(msgspec.Struct, frozen=True):
     revision: int
     """The Raft log position of the document's latest change, or 0 if it doesn't exist."""
     is_stale: bool = False
-    """Whether this node may have missed changes, because it is partitioned or there is no leader.
+    """Whether this node may have missed changes due to a network partition or a missing leader.
 
     A client node detects a missed change within 5 seconds.
     """
@@ -93,8 +93,8 @@ class ConfigVersion(msgspec.Struct, frozen=True):
     time: float
     """The Unix time of the change, according to the author's clock."""
     author: str
-    """The name of the node that made the change, or `ACCOUNT@NODE` for an admin operation that was
-    run with an account.
+    """The name of the node that made the change, or `ACCOUNT@NODE` if the change was made by an
+    authenticated admin operation.
     """
     reason: str
     """The comment that the author supplied with the change, if any."""
@@ -107,7 +107,7 @@ class ConfigVersion(msgspec.Struct, frozen=True):
 class Config(Handle):
     """The cluster's dynamic configuration, available as `node.config`. Don't instantiate it.
 
-    A *path* names a document and, optionally, a field within it, separated by dots:
+    A *path* is a document name, optionally followed by dot-separated field names, as in
     `orders.limits.per_minute`. Every node holds a replica of all documents, so the synchronous
     methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may or may not
     take effect.
@@ -275,9 +275,9 @@ class Config(Handle):
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
         """Return the validation errors that `set` would cause, and the nodes that didn't respond.
 
-        Errors that the document already has in unrelated fields are left out, so that they don't
-        block other changes. If the local replica shows that `set` would fail, this raises the same
-        exception.
+        Pre-existing errors in unrelated fields are omitted so that they don't block this change. If
+        `set` would fail against the local replica, this method raises the exception that `set`
+        would raise.
         """
         data = _encode_value(path, value)
         command = self._cluster.build_command(path, data, DEFAULT, if_version, "", secret)
@@ -316,11 +316,11 @@ class Config(Handle):
         Args:
             path: A document name, optionally followed by dot-separated field names.
             value: A value of any supported type. Dataclasses and models are stored as maps.
-            if_version: Only write if the document is at this version (compare-and-set), where 0
-                means that it doesn't exist. By default, the write is unconditional.
+            if_version: Write only if the document is at this version (compare-and-set). Pass 0 to
+                write only if the document doesn't exist. By default, the write is unconditional.
             reason: An optional comment for the history and the audit trail.
-            secret: If true, encrypt the value with the cluster secret. Reads decrypt it
-                transparently. Defaults to false.
+            secret: If true, encrypt the value with the cluster secret. The value is decrypted
+                transparently when it is read. Defaults to false.
             namespace: The document's namespace. Defaults to `"default"`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
@@ -358,7 +358,8 @@ class Config(Handle):
     ) -> int:
         """Delete the document or field at `path`, and return the document's new version.
 
-        Deleting a path that doesn't exist has no effect. This raises the same errors as `set`.
+        Deleting a path that doesn't exist has no effect. This method raises the same errors as
+        `set`.
 
         Args:
             path: A document name, optionally followed by dot-separated field names.
@@ -452,7 +453,7 @@ class Config(Handle):
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
-        Every node holds the latest 10,000 records. By default, the records are not filtered.
+        Every node retains the latest 10,000 records. By default, the records are not filtered.
 
         Args:
             name: Only include changes to this document.

@@ -2,10 +2,10 @@
 
     file  <  url  <  cluster  <  environment  <  override          later wins
 
-Maps are merged field by field, and any other value replaces the value from the lower layer. That
-includes null, unlike in JSON Merge Patch (RFC 7396), where null would remove the field and thereby
-restore its default. Like the state machine, each layer stores its documents in encoded form, so
-that readers can't mutate them.
+Maps are merged field by field, and any other value replaces the value from the lower layer. Null is
+treated like any other value, whereas in JSON Merge Patch (RFC 7396) it would remove the field and
+thereby restore the default. Like the state machine, each layer stores its documents in encoded
+form, so that readers can't mutate them.
 """
 
 from __future__ import annotations
@@ -41,8 +41,10 @@ class ConfigSource(msgspec.Struct, frozen=True):
     name: str
     """The file's path or the URL. It is empty for the other layers."""
     state: Literal["ok", "loading", "failed", "stale"]
-    """The source's health. A `failed` source continues to serve its last valid documents, and
-    `stale` means that this node has no leader and may have missed changes.
+    """The source's health.
+
+    A `failed` source continues to serve its last valid documents, and `stale` means that this node
+    can't reach a Raft leader and may have missed changes.
     """
     documents: int
     """The number of documents in the source."""
@@ -60,7 +62,7 @@ class SourceReader(Protocol):
     def read(self) -> dict[str, bytes]:
         """Return all documents, reusing the previous result object if nothing has changed.
 
-        This may raise any exception.
+        Implementations may raise any exception.
         """
 
 
@@ -71,8 +73,9 @@ class LocalSource:
         self.layer: ConfigLayer = layer
         self.name = name
         self.documents: Mapping[str, bytes] = {}
-        """The encoded documents by name. The mapping is replaced rather than mutated, because other
-        threads read it.
+        """The encoded documents by name.
+
+        The mapping is replaced rather than mutated, because other threads read it.
         """
         self.error = ""
         self._read_at: float | None = None
@@ -120,8 +123,9 @@ def is_map(plain: Any) -> bool:
 def apply_changes(stored: Any, before: Any, after: Any) -> Any:
     """Apply to `stored` only the fields in which `after` differs from `before`.
 
-    `before` is `stored` after a round trip through a declared type. As a result, a field retains
-    its stored form even if the type omits it, supplies a default for it or normalizes it.
+    `before` is the result of converting `stored` to a declared type and back. Unchanged fields
+    therefore keep their stored form, even if the conversion drops them, fills in defaults or
+    normalizes their values.
     """
     if not (is_map(before) and is_map(after) and (is_map(stored) or stored is None)):
         return after

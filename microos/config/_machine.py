@@ -1,7 +1,7 @@
 """State machine 2: the cluster's config documents, keyed by (namespace, name).
 
-Documents are stored in the shortest MessagePack encoding, with their keys in insertion order, so
-they are byte-identical on every node.
+Documents are stored in the most compact MessagePack encoding, with their keys in insertion order,
+so they are byte-identical on every node.
 
 `version` counts a document's changes. It isn't reset when a document is deleted and recreated, so a
 compare-and-set never mistakes a new document for an old one (the ABA problem); tombstones are
@@ -10,7 +10,8 @@ in the Raft log. Patches are applied here rather than by the client, so nodes ca
 fields of a document concurrently.
 
 Each change appends a record to the audit trail. The history retains the last `HISTORY_VERSIONS`
-versions of each document, up to a total of `HISTORY_BYTES_MAX` for all earlier versions.
+versions of each document, as long as the combined size of all old versions doesn't exceed
+`HISTORY_BYTES_MAX`.
 
 Every replica must accept and reject exactly the same values, so validation must not depend on a
 library's limits or on the depth of the caller's stack.
@@ -157,7 +158,7 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def _check_capacity(
         self, key: _Key, current: StoredDocument | None, document: bytes | None
     ) -> None:
-        """Reject a change that would exceed a limit. Deletes and smaller values always pass."""
+        """Reject a change that would exceed a limit. Deleting or shrinking is always allowed."""
         if document is None:
             return
         if len(document) > limits.DOCUMENT_MAX:
@@ -358,8 +359,8 @@ def _canonical(data: bytes) -> bytes:
 def _decode_plain(data: bytes) -> Any:
     """Decode and validate a plain value.
 
-    All failures use the same message, because replicas with different library versions may detect
-    different problems first but must still produce the same result.
+    All failures use the same message, because replicas with different library versions may report
+    different errors for the same value, yet all replicas must produce the same result.
     """
     try:
         value = _decode_value(data)

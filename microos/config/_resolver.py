@@ -1,7 +1,7 @@
 """Resolves a config path on one node, across the cluster's documents and the local sources.
 
-The resolver owns the layers (`_layers.py` defines their precedence), polls files and URLs, holds
-the overrides, and notifies a document's watchers whenever any of its layers changes.
+The resolver owns the layers (`_layers.py` defines their precedence), polls files and URLs, stores
+the overrides, and notifies a document's watchers whenever the document changes in any layer.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ class ConfigResolver:
 
     Args:
         node_name: The name of this node.
-        services: The services of this process. A document `orders@billing` amends `orders` on nodes
-            whose name or service is `billing`.
+        services: The services of this process. A document named `orders@billing` is merged over
+            `orders` on nodes that are named `billing` or run a service with that name.
     """
 
     def __init__(self, kernel: Kernel, node_name: str, services: Sequence[str]) -> None:
@@ -117,9 +117,9 @@ class ConfigResolver:
     def documents_with(
         self, name: str, document: bytes, environment: LocalSource
     ) -> list[bytes] | None:
-        """Like `documents_of`, but as if the cluster's document `name` were `document`.
+        """Like `documents_of`, but substitute `document` for the cluster's document called `name`.
 
-        Return None if that document only applies to other nodes.
+        Return None if that document doesn't apply to this node.
         """
         base, at, scope = name.partition("@")
         if at + scope not in self._suffixes:

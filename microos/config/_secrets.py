@@ -2,7 +2,7 @@
 
     {"password": {"microos.sealed": key ID + nonce + ciphertext}}
 
-A secret is only decrypted in the process that reads it. The Raft log, snapshots, history, audit
+A secret is decrypted only in the process that reads it. The Raft log, snapshots, history, audit
 trail and CLI output contain either the ciphertext or the placeholder `(secret)`.
 """
 

@@ -1,7 +1,7 @@
 """Reads config documents from files and URLs, in worker threads.
 
-A file is reloaded when its inode, size or modification time changes, which also catches a file that
-was replaced or a symbolic link that was retargeted.
+A file is reloaded when its inode, size or modification time changes. This also detects replaced
+files and retargeted symbolic links.
 """
 
 from __future__ import annotations
@@ -132,7 +132,8 @@ def _decode(suffix: str, data: bytes) -> Any:
 async def read(reader: SourceReader, limiter: trio.CapacityLimiter) -> Documents:
     """Read a source without blocking the event loop.
 
-    This propagates any exception from the reader, and raises `TimeoutError` after `TIMEOUT`.
+    Exceptions from the reader are propagated. If the read takes longer than `TIMEOUT` seconds,
+    `TimeoutError` is raised.
 
     Args:
         limiter: A capacity limiter of size 1, so that a hung source ties up at most one thread.

@@ -80,7 +80,8 @@ def parse_assignments(
     """Yield the path and the value of assignments such as `orders.per_minute=100`.
 
     Args:
-        root: The path at which `shape` is declared. Values outside it have no declared type.
+        root: The config path that `shape` describes. Values outside this path have no declared
+            type.
     """
     for assignment in assignments:
         path, _, text = assignment.partition("=")

@@ -71,8 +71,7 @@ class _ValueSnapshot(msgspec.Struct, frozen=True):
     """The value at a path before or after an update."""
 
     data: bytes
-    """The value, stored in encoded form so that one update callback can't mutate the result of
-    another.
+    """The value, kept encoded so that update callbacks can't mutate each other's results.
     """
     version: int
     """The document's version."""
@@ -119,7 +118,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
 class ConfigValue(Handle, Generic[T]):
     """A typed handle to a config value. Use `Config.value` to create one.
 
-    Strings are accepted for numbers, booleans and durations, such as `"100"`, `"true"` and
+    Numbers, booleans and durations can also be given as strings, such as `"100"`, `"true"` and
     `"1m30s"`. If a write is cancelled, it may or may not take effect.
 
     Example:
@@ -154,7 +153,7 @@ class ConfigValue(Handle, Generic[T]):
         """The value from the local replica, or the type's defaults if no value is set.
 
         If a new value fails validation, the node logs the error once and keeps returning the last
-        valid value. Reading this does no I/O.
+        valid value. Reading this property does no I/O.
 
         Raises:
             RejectedError: If the value is invalid and this process has never read a valid one, or
@@ -194,12 +193,12 @@ class ConfigValue(Handle, Generic[T]):
     ) -> int:
         """Set the value for the whole cluster, and return the document's new version.
 
-        This raises the same errors as `Config.set`.
+        This method raises the same errors as `Config.set`.
 
         Args:
             value: An instance of the declared type.
-            if_version: Only write if the document is at this version, where 0 means that it doesn't
-                exist. By default, the write is unconditional.
+            if_version: Write only if the document is at this version. Pass 0 to write only if the
+                document doesn't exist. By default, the write is unconditional.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -219,9 +218,9 @@ class ConfigValue(Handle, Generic[T]):
         are written, so fields that this type doesn't declare are preserved.
 
         Args:
-            change: A function from the current value to the new one. It is called again after a
-                conflict, so it should have no side effects.
-            timeout: The total number of seconds for all attempts. Defaults to 5.
+            change: A function that takes the current value and returns the new value. The function
+                is called again after a write conflict, so it should have no side effects.
+            timeout: The overall timeout in seconds, including retries. Defaults to 5.
 
         Raises:
             UnavailableError: If every attempt conflicted with another writer, or too many updates

@@ -3,7 +3,7 @@
     table handle ─▶ call ─▶ `db/_database.py` in a worker thread ─▶ backend ─▶ driver or client
 
 A backend only stores and queries rows. `Database` validates values, evaluates write conditions and
-TTLs, and assigns versions, so a backend needs only about a hundred lines of code.
+TTLs, and assigns versions, so a backend can be implemented in about a hundred lines of code.
 
 | URL scheme | backend |
 |---|---|
@@ -66,7 +66,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     created: int
     """When the record was first written."""
     expires: int
-    """When the row expires. Searches must omit an expired row until it is replaced or purged."""
+    """When the row expires. Searches must omit expired rows that haven't been purged yet."""
     data: str
     """The record's value as JSON."""
 
@@ -87,7 +87,7 @@ class RowWrite(msgspec.Struct, frozen=True):
     row: StoredRow
     """The new contents of the row."""
     fields: Mapping[str, FieldValue]
-    """The values of the row's indexed fields. Any field that isn't listed becomes null."""
+    """The values of the row's indexed fields. Omitted fields are set to null."""
     version: int
     """The version that the existing row must have, or 0 if the row must not exist."""
 
@@ -130,8 +130,8 @@ class RowQuery(msgspec.Struct, frozen=True):
     order: str = ""
     """The field to sort by, with ties broken by ID. Rows in which the field is null are omitted.
 
-    An empty string means sorting by ID or, if the database doesn't support that, in any stable
-    order.
+    If this is empty, rows are sorted by ID. A database that can't sort by ID may use any stable
+    order instead.
     """
     reverse: bool = False
     """Whether to sort in descending order."""
@@ -144,13 +144,13 @@ class RowQuery(msgspec.Struct, frozen=True):
 class DatabaseBackend(Protocol):
     """The interface that adapts a database to microos.
 
-    To add a backend, register its class as an entry point in the `microos.db` group, named after
-    the URL scheme. Its methods are blocking and must be thread-safe, because several worker threads
-    call them concurrently.
+    To add a backend, register its class as an entry point in the `microos.db` group, using the URL
+    scheme as the entry point's name. Backend methods may block, and must be thread-safe because
+    several worker threads call them concurrently.
 
-    The constructor receives the URL and the number of threads, and must not connect yet. It should
-    raise `ValueError` if the URL is invalid, and an `ImportError` that names the extra to install
-    if the driver is missing.
+    The constructor receives the URL and the number of threads, and must not open any connections.
+    It should raise `ValueError` if the URL is invalid. If the driver is missing, it should raise an
+    `ImportError` that names the extra to install.
 
     Example:
         >>> from microos.db import DatabaseBackend, StoredRow
@@ -221,7 +221,8 @@ class DatabaseBackend(Protocol):
         """Apply all of the writes, or none of them if any row has the wrong version.
 
         Args:
-            writes: A single write or, if `has_transactions` is true, several to different rows.
+            writes: The writes to apply, each to a different row. There is only one write unless
+                `has_transactions` is true.
 
         Returns:
             Whether the writes were applied.
@@ -257,7 +258,7 @@ class DatabaseBackend(Protocol):
 
         Args:
             table: The name of the table.
-            query: The query, of which only `now` and `conditions` apply.
+            query: The query. Only its `now` and `conditions` fields are used.
         """
 
     def purge(self, table: str, now: int) -> bool:

@@ -4,10 +4,10 @@
     cassandra+tls://…
 
 Writes are lightweight transactions. Each field has a storage-attached index (SAI), which supports
-equality and ranges of numbers and timestamps. Other conditions and sorting are evaluated on the
-client side, scanning at most `SCAN_ROWS_MAX` rows per page.
+equality queries as well as range queries on numbers and timestamps. All other filtering and sorting
+happens on the client side, which scans at most `SCAN_ROWS_MAX` rows per page.
 
-Unsorted searches return rows in token order, which is the order of the hashes of their IDs.
+Unsorted searches return rows in token order, that is, ordered by the hash of the row ID.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ TYPES: Mapping[str, FieldKind] = {
 }
 """Maps column types to field kinds.
 
-Datetimes are stored as microseconds of Unix time, because Cassandra's `timestamp` type only offers
-millisecond precision.
+Datetimes are stored as Unix timestamps in microseconds, because Cassandra's `timestamp` type only
+offers millisecond precision.
 """
 
 COLUMNS = ("_id", "_version", "_created", "_expires", "_data")

@@ -4,8 +4,8 @@
                  ▲                                            │ no
                  └────────────────────────────────────────────┘
 
-A version is the time of the write, bumped if necessary to exceed the previous version. A record
-that is deleted and recreated therefore doesn't reuse its old versions.
+A record's version is the timestamp of its last write, increased if necessary to exceed the previous
+version. Version numbers therefore aren't reused when a record is deleted and recreated.
 
 All methods are blocking, and run in worker threads.
 """
@@ -44,7 +44,7 @@ ATTEMPTS = 100
 """The maximum number of attempts for a write that keeps conflicting with concurrent writes."""
 
 PURGE_BUDGET = 1_000_000
-"""The time budget of one `purge` call, in microseconds. Leftover records wait for the next call."""
+"""The time budget of one `purge` call, in microseconds. The next call purges the remainder."""
 
 
 class Database:
@@ -193,8 +193,8 @@ class Database:
     def _invalidate_schemas(self) -> None:
         """Invalidate the cached schemas that no longer match the database.
 
-        Other nodes may have added fields, and a database that was restored from a backup may lack
-        tables.
+        Other nodes may have added fields, and a database that was restored from a backup may be
+        missing some tables.
         """
         with self._preparing:
             found = self.backend.tables()
@@ -302,7 +302,8 @@ def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
     """Return the sort value and the ID that a cursor encodes.
 
     Raises:
-        RejectedError: If the cursor is malformed, or comes from a search with a different order.
+        RejectedError: If the cursor is malformed, or comes from a search with a different sort
+            order.
     """
     try:
         found, value, id = _cursor_decoder(urlsafe_b64decode(cursor))

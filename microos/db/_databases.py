@@ -3,8 +3,8 @@
     await node.db.serve("shop", "sqlite:///shop.db")                 on one node, or on several
     orders = node.db.table("orders", Order, database="shop")         on any node
 
-A served database is an ordinary service, here named `db.shop`, so its calls get the same routing,
-load shedding, retries and tracing as any others.
+A served database is an ordinary service, here named `db.shop`, so database requests use the same
+routing, load shedding, retries and tracing as any other RPC.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class Databases(Handle):
 
     Don't instantiate this class yourself. Cancelling `tables` has no side effects. If you cancel
     `deregister`, it may still take effect. If you cancel `serve`, this node doesn't serve the
-    database, although the cluster may already have associated the name with it (see `deregister`).
+    database, although the cluster may already have registered the database's name (see
+    `deregister`).
 
     Example:
         >>> await node.db.serve("shop", "sqlite://")
@@ -168,11 +169,12 @@ class Databases(Handle):
         return result
 
     async def serve(self, name: str, url: str, *, threads: int = THREADS) -> None:
-        """Make a database available to the whole cluster through this node, until it stops.
+        """Make a database available to the whole cluster for as long as this node is running.
 
         This method succeeds even if the database is unreachable, or if PostgreSQL or MySQL rejects
-        the password or the database name. The node then retries every five seconds. Until it
-        connects, calls raise an `UnavailableError` that describes the problem.
+        the password or the database name. In those cases, the node retries every five seconds.
+        Until a connection succeeds, table operations raise an `UnavailableError` that describes the
+        problem.
 
         Args:
             name: The name by which `table` refers to the database: up to 60 letters, digits,
@@ -182,13 +184,13 @@ class Databases(Handle):
                 replaced by its value, which keeps secrets out of your code:
                 `postgresql://shop:{db.shop.password}@10.0.0.5/shop`. The node reconnects when that
                 value changes.
-            threads: The maximum number of concurrent requests from this node, 8 by default. Further
-                requests queue. Health checks use one additional connection.
+            threads: The maximum number of concurrent requests from this node, 8 by default.
+                Additional requests are queued. Health checks use one additional connection.
 
         Raises:
             ConflictError: If another node serves a different database under this name.
-            RejectedError: If the database rejects requests, for example because its file has the
-                wrong format.
+            RejectedError: If the database rejects requests, for example because the database file
+                has an invalid format.
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """

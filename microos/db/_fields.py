@@ -2,8 +2,8 @@
 
     {"customer": "ann", "total__gte": 10}  ─▶  customer = "ann" and total >= 10
 
-The serving node type-checks every value, because databases disagree on how values of different
-types compare.
+The node that serves the database type-checks every value, because databases differ in how they
+compare values of different types.
 """
 
 from __future__ import annotations

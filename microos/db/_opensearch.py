@@ -3,10 +3,11 @@
     opensearch://USER:PASSWORD@10.0.0.5,10.0.0.6:9200/shop    over HTTP
     opensearch+https://…                                      over HTTPS
 
-Each table is an index called `shop-TABLE`, or `microos-TABLE` if the URL has no name. The client
-can also connect to Elasticsearch, but that is untested.
+Each table is stored in its own index. The URL's path sets the index name prefix, as in
+`shop-TABLE`; the default prefix is `microos`. The client can also connect to Elasticsearch, but
+this configuration is untested.
 
-Every search refreshes the index first, so it sees all earlier writes.
+The index is refreshed before every search, so the results reflect all earlier writes.
 """
 
 from __future__ import annotations

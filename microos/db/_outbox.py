@@ -4,12 +4,12 @@
                                                     │
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
-If the relaying node fails after publishing events but before deleting their rows, its successor
-republishes them with the same IDs, and the event log deduplicates them. Each record's events are
-published in version order.
+If the relaying node fails after publishing events but before deleting their rows, the next leader
+republishes those events with the same IDs, and the event log discards the duplicates. Each record's
+events are published in version order.
 
 The outbox table is created by the first write that includes events. Listing tables is too expensive
-for frequent polling, so the node that served that write announces the table to the other nodes.
+for frequent polling, so the node that creates the outbox table notifies the other nodes.
 
 Events for a topic that has reached its quota remain in the outbox, without blocking the events for
 other topics.
@@ -73,7 +73,8 @@ async def publish_events(
         is_announced: Returns whether a node has announced that the outbox exists.
 
     Raises:
-        LimitError: If a topic stays at its quota. The node logs this and restarts the relay.
+        LimitError: If a topic remains at its quota for too long. The node logs the error and
+            restarts the relay.
     """
 
     async def publish(records: Sequence[EventRecord]) -> None:

@@ -2,9 +2,10 @@
 
     call ─▶ handler ─▶ worker thread ─▶ `Database` ─▶ backend
 
-A health check runs every five seconds. While it is failing, the service is marked critical and
-callers fail over to another node. The health check also reconnects when a secret in the URL has
-changed. It uses a dedicated thread and connection, so that it never queues behind slow requests.
+A health check runs every five seconds. While the check is failing, the service is marked critical
+and callers fail over to another node. The health check also reconnects when a secret in the URL has
+changed. The check uses a dedicated thread and connection so that it never queues behind slow
+requests.
 
 All nodes use the database server's clock, so a node whose own clock runs fast doesn't expire
 records early.
@@ -119,7 +120,7 @@ class ServedDatabase:
         self._database: Database | None = None
         """The open database, or None until all placeholders in the URL can be resolved."""
         self._timer_origin: float | None = None
-        """The offset from this node's timer to Unix time on the database server's clock.
+        """The database server's Unix time minus the reading of this node's monotonic timer.
 
         This is None if the database uses the local clock.
         """
@@ -128,7 +129,7 @@ class ServedDatabase:
         self._unusable: MicroosError | None = UnavailableError("the database has not responded yet")
         """The error that blocks access, if the database is unverified or has the wrong ID.
 
-        An outage that occurs after the database has been verified doesn't set this.
+        Once the database has been verified, later outages don't set this attribute.
         """
         self._has_used_outbox = False
 
@@ -197,7 +198,7 @@ class ServedDatabase:
         await self._run(database, Database.purge, self._checks)
 
     async def connect(self) -> Database:
-        """Connect to the database, and verify that it is the one assigned to this name.
+        """Connect to the database, and verify that its ID matches the one registered for this name.
 
         Raises:
             ConflictError: If the name belongs to a different database.
@@ -289,12 +290,11 @@ class ServedDatabase:
         return self._database
 
     async def _claim(self, id: str, *, is_persistent: bool) -> None:
-        """Assign the name to the database with this ID, unless it is already assigned to another.
+        """Register this database ID under the name, unless another database already uses the name.
 
         Args:
-            is_persistent: Whether the database outlives this process. If it does, an ID that
-                changes across a restart means that the database file was lost or the server was
-                replaced.
+            is_persistent: Whether the database outlives this process. If so, a different ID after a
+                restart means that the database file was lost or the server was replaced.
         """
         known = self._assignments.current.get(self.name)
         if known is not None and known.id == id:
@@ -340,7 +340,7 @@ class ServedDatabase:
 
 
 class DatabaseService(Service):
-    """The service that exposes a database. Its handlers run in the node's thread."""
+    """The RPC service that exposes a database. Handlers run in the node's thread."""
 
     _is_reserved = True
     _passes_errors_through = True

@@ -1,7 +1,7 @@
 """The shared base of the SQL backends: `db/_sqlite.py`, `db/_postgresql.py` and `db/_mysql.py`.
 
-A table has one column per indexed field, each with a composite index on that column and the ID. The
-`_data` column holds the whole record as JSON.
+Each indexed field is stored in its own column, with a composite index on that column and the row
+ID. The `_data` column holds the whole record as JSON.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ STATEMENT_TIMEOUT = 30
 IDLE_TIMEOUT = 5
 """Seconds after which the server aborts an idle transaction.
 
-Otherwise a suspended or partitioned node would hold on to its locks and block other writers.
+Without this timeout, a suspended or partitioned node would keep its database locks and block other
+writers.
 """
 
 SILENCE_TIMEOUT = 40
@@ -101,8 +102,8 @@ class SQLBackend:
     def _is_open(self, connection: Any) -> bool:
         """Return whether an idle connection is still usable.
 
-        A socket becomes readable when the server closes it. Polling for that is cheaper than a
-        ping, which would cost as much as reading a record.
+        A socket becomes readable when the server closes the connection. Polling the socket is
+        cheaper than sending a ping, which would cost as much as reading a record.
         """
         socket = self._socket(connection)
         if socket is None:
@@ -158,12 +159,13 @@ class SQLBackend:
         """Execute a statement that uses `?` placeholders.
 
         Args:
-            prepare: Whether one query plan suits all values, so that the server may cache it.
+            prepare: Whether the server may cache the query plan and reuse it for all parameter
+                values.
         """
         cursor.execute(statement.replace("?", "%s"), values)
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
-        """See `DatabaseBackend`. Writes are transactional, so only a commit can be uncertain."""
+        """See `DatabaseBackend`. Writes are transactional, so only commits can be in doubt."""
         if isinstance(error, _UncertainCommitError):
             return UncertainError
         driver = self._driver

@@ -4,7 +4,7 @@
     await orders.create("o-1", Order(customer="ann", total=12))
     page = await orders.search(customer="ann", total__gte=10, order_by="total")
 
-A handle encodes records as JSON and sends its calls to a node that serves the database.
+A handle encodes records as JSON and sends each request to a node that serves the database.
 """
 
 from __future__ import annotations
@@ -170,19 +170,19 @@ class Table(Handle, Generic[T]):
         | `total__lt=5`, `__lte`, `__gt`, `__gte` | is <, <=, > or >= the value |
 
         Every string, number, boolean and datetime field of the table's type is indexed, except for
-        `Decimal` fields, and you can refer to it by name or by alias. Only the first 255 characters
-        of a string are indexed. If a field has the same name as a parameter, such as `limit`, write
-        `limit__in=[5]`.
+        `Decimal` fields, and you can refer to a field by its name or alias. Only the first 255
+        characters of a string are indexed. To filter on a field whose name clashes with a parameter
+        of this method, use an operator suffix, as in `limit__in=[5]`.
 
         Args:
             order_by: The field to sort by, with ties broken by ID. Records in which the field is
                 null are omitted. By default, records are sorted by ID, or in another stable order
                 if the database can't sort by ID.
             reverse: If true, sort in descending order.
-            limit: The maximum page size, from 1 to 100. Defaults to 10. A page of large records may
-                be shorter.
-            after: The `next` cursor of the previous page. Paging returns each record exactly once,
-                provided that it existed throughout and didn't move in the sort order.
+            limit: The maximum page size, from 1 to 100. Defaults to 10. A page may contain fewer
+                records if they are large.
+            after: The `next` cursor of the previous page. A record is returned exactly once,
+                provided that it exists throughout the pagination and its sort key doesn't change.
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
             **where: The conditions, as described above.
 
@@ -214,7 +214,7 @@ class Table(Handle, Generic[T]):
     ) -> Scan[str, T]:
         """Return an async iterator over the `(id, value)` pairs of all matching records.
 
-        If some records are not of the table's type, the iterator yields all the others first and
+        If some records are not of the table's type, the iterator first yields all valid records and
         then raises `RejectedError`.
 
         Args:
@@ -268,9 +268,10 @@ class Table(Handle, Generic[T]):
             value: A value of the table's type, at most 1 MiB when encoded as JSON.
             ttl: Seconds until the record expires. By default it never expires.
             publish: Events to publish through the transactional outbox, as a mapping from topics to
-                values, such as `{"order.placed": order}`. They are committed together with the
-                record, so they are published if and only if it is written. The record's ID
-                becomes their key. This requires a database that supports transactions.
+                values, such as `{"order.placed": order}`. The events are committed in the same
+                transaction as the record, so they are published if and only if the write succeeds.
+                The record's ID is used as the event key. This requires a database that supports
+                transactions.
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
@@ -325,13 +326,13 @@ class Table(Handle, Generic[T]):
         """Insert or replace a record, and return its new version.
 
         For optimistic concurrency control, read the record, write it back with `if_version`, and
-        start over if that raises `ConflictError`.
+        start over if the write raises `ConflictError`.
 
         Args:
             id: The primary key, 1 to 255 characters long.
             value: A value of the table's type, at most 1 MiB when encoded as JSON.
-            if_version: If given, write only if the record has this version. Pass 0 to require that
-                it doesn't exist.
+            if_version: If given, write only if the record has this version. Pass 0 to write only if
+                the record doesn't exist.
             ttl: Seconds until the record expires. By default it never expires, and any previous
                 TTL is cleared.
             publish: Events to commit together with the record, as for `create`.
@@ -366,7 +367,7 @@ class Table(Handle, Generic[T]):
             timeout: Seconds to wait for the response. Defaults to the `rpc.timeout` setting.
 
         Raises:
-            ConflictError: If the record doesn't have the version `if_version`.
+            ConflictError: If the record's version doesn't match `if_version`.
             NoMemberError, UnavailableError, UncertainError: As for `create`.
         """
         await self._call("delete", _none, (self._schema, _check_id(id), if_version), timeout)

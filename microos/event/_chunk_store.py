@@ -1,9 +1,9 @@
 """Local storage for closed chunks: on disk, or in memory if there is no data directory.
 
-A newly closed chunk stays in memory until the next snapshot, because until then it can be rebuilt
-from the Raft log. Snapshots refer to chunks without containing them, so the chunk's file must be
-written first. A node without a data directory retains only the most recent
-`limits.EVENTS_IN_MEMORY` bytes of events.
+A newly closed chunk stays in memory until the next snapshot, because it can be rebuilt from the
+Raft log in the meantime. Snapshots contain only references to chunks, so each chunk must be written
+to disk before the snapshot that references it. A node without a data directory retains only the
+most recent `limits.EVENTS_IN_MEMORY` bytes of events.
 """
 
 from __future__ import annotations

@@ -7,20 +7,20 @@
 `event/_subscriber.py` drives the core: it reads the events, runs the handler and commits the
 offsets to the replicated state machine in `event/_group_machine.py`.
 
-A delivery attempt is normally committed some time after it starts, so a poison event that crashes
-the process would go undetected. The consumer therefore takes increasingly strict precautions after
-each crash, at a growing cost in throughput:
+Normally, a delivery attempt starts before it is recorded in the Raft log, so a poison event could
+crash the process without leaving a trace. The consumer therefore takes increasingly strict
+precautions after each crash, at a growing cost in throughput:
 
-1. After a crash, the partition's next events are *announced*, meaning that they are committed as in
-   flight before their handlers start. The same applies to any event that is known to have been in
-   flight during a crash.
-2. An event that was in flight during two crashes is a *suspect*. Suspects run in isolation,
-   starting with the one that has been attempted the fewest times.
-3. A crash can dead-letter an event only if that event was running in isolation, so healthy events
+1. After a crash, the partition's next events are *announced*, meaning that they are recorded as in
+   flight before their handlers start. Any event that is known to have been in flight during a crash
+   is also announced.
+2. An event that was in flight during two crashes is a *suspect*. Suspects run in isolation, in
+   ascending order of delivery attempts.
+3. An event is dead-lettered after a crash only if it was running in isolation, so healthy events
    are never dead-lettered along with a poison event.
 
-While an event awaits redelivery, later events with the same key are evicted from memory and reread
-once it has been handled. This prevents one failing key from blocking all the others.
+While an event awaits redelivery, later events with the same key are evicted from memory. They are
+reread once the failed event has been handled, so one failing key can't block all other keys.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ from microos.event._topic import DEAD_LETTER_SUFFIX
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 IDLE_COMMIT_PERIOD = 100
-"""The offsets of idle partitions are advanced once in this many commits.
+"""The number of commits between offset updates for idle partitions.
 
-Otherwise, both `microos event groups` and the next owner of an idle partition would have to scan
-the event log from that partition's last event onward.
+Without these updates, both `microos event groups` and the next owner of an idle partition would
+have to scan the event log from that partition's last event onward.
 """
 
 SUSPECT_CRASHES = 2
@@ -63,14 +63,16 @@ SUSPECT_CRASHES = 2
 DOUBTFUL_EVENTS = 1024
 """The number of events per partition that are considered in doubt after a crash.
 
-The previous owner may have started handling them after its last commit. If the poison event lies
-beyond this window, the offset still advances toward it with each crash.
+The partition's previous owner may have started handling these events after its last commit. If the
+poison event lies beyond this window, each crash still moves the committed offset closer to that
+event.
 """
 
 ANNOUNCED_EVENTS = 16
-"""The number of in-doubt events to announce after a first crash. A second crash announces them all.
+"""The number of in-doubt events to record as in flight ("announce") after the first crash.
 
-Announcing requires one commit for each event of a key, which is too slow for an entire backlog.
+Events with the same key need one commit each, so announcing an entire backlog would be too slow.
+After a second crash, all in-doubt events are announced regardless of the cost.
 """
 
 NOT_STARTED_DELAY = 1.0
@@ -134,7 +136,7 @@ class _PendingEvent(msgspec.Struct, eq=False):
 class _PartitionCursor(msgspec.Struct, eq=False):
     number: int
     position: int
-    """The read position. `inherited` and `lagging` track the earlier events still to be read."""
+    """The read position. Earlier events that need rereading are in `inherited` and `lagging`."""
     inherited: dict[int, UnackedEvent]
     """The previous owner's unacknowledged events that haven't been read again yet, by position."""
     lagging: dict[int, int]
@@ -165,9 +167,9 @@ class ConsumerCore:
         attempts: The number of attempts after which an event is dead-lettered.
         ordered: Whether events with the same key must be handled in order.
         parallel: The maximum number of events that are handled concurrently.
-        may_isolate: Returns whether an event that is suspected of causing crashes may start. Two
-            groups in one process must not run suspects concurrently, or a crash would be attributed
-            to both events.
+        may_isolate: Returns whether the consumer may deliver an event that is suspected of causing
+            crashes. Two groups in one process must not handle suspect events concurrently, or a
+            crash would be attributed to both events.
     """
 
     def __init__(
@@ -238,10 +240,10 @@ class ConsumerCore:
             self._revoked[partition].is_revoked = True
 
     def leave(self) -> None:
-        """Revoke all partitions, and exclude the running attempts from the committed counts.
+        """Revoke all partitions, and exclude running attempts from the committed attempt counts.
 
-        This way, an event doesn't use up an attempt if the process is killed or the handler
-        outlasts the shutdown grace period.
+        As a result, an attempt doesn't count toward the retry limit if the process is killed or the
+        handler exceeds the shutdown grace period.
         """
         if not self.is_leaving:
             self.is_leaving = True

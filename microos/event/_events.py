@@ -164,7 +164,7 @@ class Events(Handle):
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
-            MicroosError: Any error of `EventStore.publish`.
+            MicroosError: Any error raised by `EventStore.publish`.
         """
         ids: list[str] = []
         with self._kernel.telemetry.recorder.span(
@@ -208,7 +208,7 @@ class Events(Handle):
         """Validate and build the record for a new event. `_append` sets its timestamp.
 
         Args:
-            origin: Defaults to the name of this node's service, or of the node.
+            origin: Defaults to this node's service name, falling back to the node name.
             codec: Encodes the value, unless a content type is given.
 
         Raises:
@@ -344,11 +344,11 @@ class Events(Handle):
             since: Return only events published at or after this Unix time.
             until: Return only events published before this Unix time. The default, 0, sets no
                 bound.
-            after: Return only events after this `Event.position`. The result may be shorter than
-                `limit`, but is only empty if no events follow. Can't be combined with `offset` or
-                `reverse`.
-            limit: The maximum number of events to return, 10 by default. The result is also cut
-                short once it reaches 8 MiB.
+            after: Return only events after this `Event.position`. The result may contain fewer than
+                `limit` events, but it is empty only if there are no later events. Can't be combined
+                with `offset` or `reverse`.
+            limit: The maximum number of events to return, 10 by default. The result is also
+                truncated once it reaches 8 MiB.
             offset: The number of matching events to skip. Defaults to 0.
             reverse: If true, return the newest events first.
             timeout: Seconds to wait for the result. By default there is no limit.
@@ -571,7 +571,7 @@ class Topic(Handle, Generic[T]):
     """A typed handle for publishing and subscribing to durable events on one topic.
 
     Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
-    the events may still be stored, so give them IDs if you intend to retry.
+    the events may still be stored, so pass explicit event IDs if you intend to retry.
 
     Example:
         >>> placed = node.event.topic("order.placed", int)
@@ -605,8 +605,9 @@ class Topic(Handle, Generic[T]):
             value: The payload, of the topic's type and at most 1 MiB when encoded.
             key: The partition key, up to 256 characters. A consumer group handles events with the
                 same key in order. By default the event has no key and is unordered.
-            id: An idempotency key, up to 256 characters. If the topic has seen the same ID in the
-                last ten minutes, the event isn't stored again. By default a unique ID is assigned.
+            id: An idempotency key, up to 256 characters. If an event with the same ID was published
+                to the topic in the last ten minutes, the duplicate is discarded. By default a
+                unique ID is assigned.
             metadata: Up to 28 headers, as a mapping from strings to strings.
             content_type: The media type of `value`, if you have already encoded it as `bytes` or
                 `str`.
@@ -656,7 +657,7 @@ class Topic(Handle, Generic[T]):
     ) -> list[str]:
         """Publish several events in order. This is much faster than calling `publish` for each.
 
-        A batch of up to 1,024 events and 512 KiB is stored atomically. Larger calls are split into
+        A batch of up to 1,024 events and 512 KiB is stored atomically. Larger inputs are split into
         several batches.
 
         Args:
@@ -716,11 +717,11 @@ class Topic(Handle, Generic[T]):
         """Return an async iterator over the events on this topic, in log order.
 
         The subscription starts when you enter its `async with` block or, if you don't use one, on
-        the first read. By default it yields only events that are published after that. A slow
-        reader misses no events unless they expire before it reads them.
+        the first read. By default, it yields only the events published from that point on. A slow
+        reader doesn't miss events unless they expire before being read.
 
-        Every subscription sees every event. To share the work between nodes instead, declare a
-        handler with `Service.on` and `durable=True`.
+        Every subscription receives every matching event. To distribute events across nodes instead,
+        declare a handler with `Service.on` and `durable=True`.
 
         Args:
             since: If given, replay the retained events from this Unix time onward. Pass 0 to
@@ -746,9 +747,9 @@ class Topic(Handle, Generic[T]):
 class EventReader(ClosableIterator[Event[T]]):
     """An async iterator over the events on a topic, as returned by `Topic.subscribe`.
 
-    It waits for new events indefinitely, and keeps retrying while the event store is unreachable.
-    Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed to read the
-    topic. Cancelling a task that is waiting for an event leaves the subscription open.
+    The iterator waits for new events indefinitely, and keeps retrying while the event store is
+    unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
+    to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
 
     Don't instantiate this class yourself.
 

@@ -7,16 +7,17 @@ time, so events with the same key are handled in order.
         unowned partition ─▶ assigned to its new owner immediately
         owned partition   ─▶ released by its owner once the running handlers have finished
 
-Owners commit their progress as an offset plus a list of exceptions: every event up to `position`
-has been handled, apart from those listed as unacknowledged. If an owner's session ends, the next
-owner resumes from the committed offset. There is no record of which later events were in flight,
-and one of them may have crashed the process, so the partition's crash count is incremented.
+Each owner commits an offset together with a list of unacknowledged events. All other events up to
+that offset have been handled. If an owner's session ends, the next owner resumes from the committed
+offset. There is no record of which later events were in flight, and one of them may have crashed
+the process, so the partition's crash count is incremented.
 
 A consumer whose node is shutting down receives no new partitions, and each partition that it
-releases is reassigned immediately. It also stops delivering events, so the end of its session isn't
-counted as a crash.
+releases is reassigned immediately. Because such a consumer has stopped delivering events, the end
+of its session isn't counted as a crash.
 
-This state machine never accesses the events themselves, so groups work with any event store.
+This state machine never accesses the events themselves, so consumer groups work with any event
+store.
 """
 
 from collections.abc import Callable
@@ -49,7 +50,7 @@ class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_running: bool = False
     """Whether the event is in flight, meaning that its handler is running or about to start."""
     crashes: _Count = 0
-    """The number of crashes with this event in flight. Reset when its handler raises."""
+    """How many crashes occurred while this event was in flight. Reset when the handler raises."""
 
 
 class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
@@ -149,7 +150,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The replicated state of one consumer group."""
 
     patterns: tuple[str, ...]
-    """The topic patterns shared by all consumers. They can change only if the group is empty."""
+    """The topic patterns that all consumers share. Immutable while the group has consumers."""
     consumers: list[tuple[ConsumerId, _ConsumerState]]
     """The consumers, in the order in which they joined."""
     partitions: list[GroupPartition]

@@ -1,11 +1,11 @@
 """The deduplication window that makes publishing with an ID idempotent.
 
 The window can hold a million IDs, so each entry takes only 24 bytes: a hash of the topic and ID,
-and the event's position. Entries are spread over 4096 hash buckets, each in log order. A lookup
-scans one bucket linearly, which takes up to 3 µs.
+and the event's position. Entries are distributed across 4096 hash buckets, and stored in log order
+within each bucket. A lookup scans one bucket linearly, which takes up to 3 µs.
 
 Expired entries are dropped lazily, on the next lookup in their bucket, so that no single command
-has to remove many of them.
+has to remove a large number of entries.
 """
 
 from __future__ import annotations

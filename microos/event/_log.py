@@ -4,8 +4,8 @@
                              open chunk, newest chunks           from memory
                              older chunks                        from files, else from other members
 
-`_chunk_store.py` holds this node's closed chunks, and `_replication.py` fetches those that it
-lacks.
+`_chunk_store.py` stores this node's closed chunks, and `_replication.py` fetches missing chunks
+from other nodes.
 """
 
 from __future__ import annotations
@@ -270,7 +270,7 @@ class EventLog:
         return chunk
 
     async def _manage_disk_space(self) -> None:
-        """Reserve disk space for configuration and locks, which share the Raft log with events.
+        """Prevent events from using up the disk space needed for configuration and lock updates.
 
         Every node retains the same events, so the leader decides on behalf of the whole cluster
         when to pause publishing. On every node, this task also deletes the files of expired chunks,

@@ -5,14 +5,15 @@
                   └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ removed
 
 The state consists of the open chunk, a descriptor for each closed chunk, and the event IDs seen in
-the last ten minutes. It excludes the closed chunks themselves: a node writes those to files before
-taking a snapshot (`event/_chunk_store.py`), and until then can rebuild them from the Raft log.
+the last ten minutes. The contents of closed chunks are not part of the state. Each node writes them
+to files before taking a snapshot (`event/_chunk_store.py`), and can rebuild unwritten chunks from
+the Raft log.
 
 Positions increase monotonically over the life of the cluster. An event's position is normally the
-index of its Raft log entry. Because one entry can contain many events, the position is raised where
-necessary to one more than that of the previous event.
+index of its Raft log entry. Because one entry can contain many events, the actual position is the
+greater of that index and the previous event's position plus one.
 
-Retention is based on log time, so every node removes the same chunks.
+Retention is based on the timestamps in the Raft log, so every node removes the same chunks.
 """
 
 from collections import deque

@@ -1,7 +1,7 @@
 """Publishes a node's events, batching concurrent calls into a single Raft log entry.
 
-Most of the overhead is per log entry, so committing a batch costs little more than committing a
-single event.
+Most of the overhead is incurred per log entry, so committing a batch costs little more than
+committing a single event.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from microos.event._store import in_batches
 INTERVAL = 0.01
 """The minimum number of seconds between batches, like `linger.ms` in a Kafka producer.
 
-Without it, 1,000 calls per second would produce about 300 Raft log entries per second and slow down
-locks and configuration, which share that log.
+Without this delay, 1,000 `publish` calls per second would produce about 300 Raft log entries per
+second. That would slow down lock and configuration updates, which use the same log.
 """
 
 TIMEOUT = 5.0

@@ -31,8 +31,8 @@ _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 class Event(msgspec.Struct, Generic[T], frozen=True):
     """A durable event, consisting of a value and the attributes stored with it.
 
-    Searches and subscriptions return events, and a durable handler receives one if it declares a
-    second parameter of this type.
+    Searches and subscriptions return `Event` objects. A durable handler can also receive the event
+    by declaring a second parameter of this type.
 
     Example:
         >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
@@ -51,8 +51,8 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     id: str
     """The ID that the publisher supplied, or else an ID derived from `position`.
 
-    Use it to detect redeliveries. It is unique within the topic, except that a retried dead letter
-    keeps the ID of the original event.
+    Use this ID to detect redeliveries. It is unique within the topic, except that a retried dead
+    letter keeps the ID of the original event.
     """
     time: float
     """When the event was published, in Unix time according to the publisher's clock."""
@@ -136,10 +136,11 @@ def packed_value(record: EventRecord, of: Any = Any) -> bytes:
     """Return a record's value as MessagePack, ready to be passed to a handler.
 
     Args:
-        of: The type that the handler expects. With `bytes`, text media types aren't decoded.
+        of: The type that the handler expects. If this is `bytes`, text payloads are left undecoded.
 
     Raises:
-        ValueError: If the data doesn't match its content type, or MessagePack can't represent it.
+        ValueError: If the data doesn't match its content type, or can't be represented in
+            MessagePack.
     """
     if not record.content_type:
         return record.data

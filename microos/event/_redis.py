@@ -1,4 +1,4 @@
-"""An event store on a Redis stream, for more throughput than a single Raft log can sustain.
+"""An event store on a Redis stream, for higher throughput than a single Raft log can sustain.
 
     publish ─▶ script: duplicate ID? ─ yes ▶ position of the original    one stream per cluster
                           │ no
@@ -6,9 +6,9 @@
     read    ◀─ XRANGE in pages, filtered by this node; XREAD waits for the next event
 
 A position packs a stream entry ID into one integer: 42 bits of milliseconds and a 21-bit sequence
-number. Consumer groups stay in the Raft log (`event/_group_machine.py`).
+number. Consumer group state is still stored in the Raft log (`event/_group_machine.py`).
 
-The Redis client is blocking, so it runs in worker threads.
+The Redis client is synchronous, so all requests run in worker threads.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ READ_COUNT = 100
 CLOCK_SKEW_MAX = 3600.0
 """The maximum number of seconds by which a publisher's clock may be ahead of the Redis server's.
 
-A search by timestamp starts this much earlier to allow for the skew.
+A search by timestamp extends the start of its range by this amount to allow for clock skew.
 """
 
 TIMEOUT = 5.0
@@ -154,7 +154,8 @@ class RedisLog:
         Raises:
             UnavailableError: If Redis is unreachable. Nothing was stored.
             UncertainError: If the events may or may not have been stored.
-            RejectedError: If Redis rejects them, for example because it is out of memory.
+            RejectedError: If Redis rejects the write, for example because the server is out of
+                memory.
         """
         request = _RedisPublish(records)
         self._requests.append(request)

@@ -15,8 +15,9 @@ from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
 RESPONSE_TIMEOUT = 60.0
-"""Seconds to wait for a response, on top of any long-poll wait. To serve a request, the member may
-have to read all of its chunk files.
+"""Seconds to wait for a response, in addition to any long-polling timeout.
+
+To serve a request, the member may have to read all of its chunk files.
 """
 
 RETRY_DELAY = 0.1

@@ -7,10 +7,10 @@
 
 Chunks are always pulled, never pushed, so startup and handover share one transfer mechanism. If no
 live node stores a chunk, the chunk is reported as unavailable and no longer blocks readiness. The
-node keeps looking for it, because a replica may come back online.
+node keeps trying to fetch the missing chunk, because a replica may come back online.
 
-A node counts as a replica only if it reports that it isn't shutting down. When two nodes shut down
-concurrently, at least one of them therefore hands its chunks over to a third node.
+Nodes that are shutting down don't count as replicas. This ensures that when two nodes shut down
+concurrently, at least one of them hands its chunks over to a third node.
 """
 
 from bisect import bisect_left
@@ -303,7 +303,7 @@ class ChunkReplication:
     def _backlog(self) -> HandoverBacklog | None:
         """Return the backlog of closed chunks that are under-replicated on the remaining nodes.
 
-        The open chunk is part of the Raft state, so its handover is left to
+        The open chunk is part of the Raft state, so it is handed over by
         `_cluster/shutdown/vote_handover.py`.
         """
         held = [closed for closed in self._machine.closed if self._store.holds(closed)]

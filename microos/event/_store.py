@@ -59,7 +59,7 @@ class EventStore(Protocol):
 
         Raises:
             LimitError: If a topic has reached its quota.
-            MicroosError: Any error of `kernel.log.execute`.
+            MicroosError: Any error raised by `kernel.log.execute`.
         """
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
@@ -72,7 +72,8 @@ class EventStore(Protocol):
         """Return the next matching events after a position.
 
         Args:
-            until: How long to wait if there are none yet, as a deadline on the node's clock.
+            until: If no matching events are available yet, wait until this time on the node's
+                clock.
         """
 
     async def search(

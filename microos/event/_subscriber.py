@@ -4,23 +4,23 @@
     `_store.py`          events                 ├─▶ `_consumer.py` ─▶ handler
     offset commits      ◀── every 0.1 s ───────┘
 
-Like a lock, group membership is tied to a session. If the session is lost, the node cancels its
-handlers, because their events may already have been reassigned to another consumer, and then
+Like lock ownership, group membership is tied to a session. If the session is lost, the partitions
+may already have been reassigned to another consumer, so the node cancels the running handlers and
 rejoins the group.
 
-A partition is released only after all of its handlers have exited, including those running in
-threads. A stopping node lets them finish within its grace period (`_cluster/shutdown/leases.py`).
-Handler failures during shutdown don't count as attempts, because the shutdown itself may have
-caused them.
+A partition is released only after all handlers for its events have exited, including those running
+in threads. During shutdown, running handlers have until the end of the grace period to finish
+(`_cluster/shutdown/leases.py`). Handler failures during shutdown don't count toward the retry
+limit, because the shutdown itself may have caused them.
 
-A consumer doesn't join its group while the authorization policy denies it access to any of the
-group's topics. If it subscribes with wildcards, it instead skips the individual events that it
-isn't allowed to read.
+A consumer doesn't join its group unless it is authorized to read all of the group's topics. For
+wildcard subscriptions, authorization is checked per event instead, and unauthorized events are
+skipped.
 
-A live session doesn't prove that a node can still read events: a full or unresponsive disk prevents
-the node from applying the Raft log, but not from renewing leases. The node therefore periodically
-probes both the Raft log and the event store. If a probe fails, the consumers leave their groups by
-sending their commands directly to the leader, bypassing the local disk.
+An active session doesn't guarantee that a node can still read events: a full or unresponsive disk
+prevents the node from applying the Raft log, but not from renewing leases. The node therefore
+periodically probes both the Raft log and the event store. If a probe fails, the consumers leave
+their groups by sending leave commands directly to the Raft leader, bypassing the local disk.
 """
 
 from __future__ import annotations
@@ -294,8 +294,8 @@ class GroupConsumer:
         self._queued: set[int] = set()
         """The positions of deliveries that haven't reached the handler yet.
 
-        A delivery may be waiting for a worker thread, for example. The application's thread removes
-        each position when its handler starts.
+        For example, a delivery may be waiting for a worker thread. The application's thread removes
+        a position from this set when the handler starts processing that event.
         """
         self.core: ConsumerCore | None = None
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
@@ -303,8 +303,8 @@ class GroupConsumer:
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
 
-        The consumer leaves even if the node recovers first, because the local state may not reflect
-        the partitions that it has already released.
+        The consumer leaves even if the node recovers in the meantime, because the local group state
+        may still list partitions that the consumer has already released.
         """
         self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}

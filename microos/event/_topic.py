@@ -6,8 +6,8 @@
 | `order.*` | `order.placed`, but not `order` or `order.placed.eu` |
 | `order.**` | `order` and every topic below it |
 
-Wildcards don't match platform topics unless the pattern starts with `microos.`, nor dead letter
-topics unless it ends with `.dlq`.
+A wildcard pattern matches platform topics only if it starts with `microos.`, and matches dead
+letter topics only if it ends with `.dlq`.
 """
 
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ def check_topic(topic: str) -> None:
 
     Raises:
         TypeError: If `topic` is not a string.
-        ValueError: If it has an empty segment or a wildcard, or is too long.
+        ValueError: If `topic` is too long, or contains an empty segment or a wildcard.
     """
     _check(topic, "topic")
     if "*" in topic:

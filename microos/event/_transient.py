@@ -3,13 +3,13 @@
     publish ─▶ subscriptions in the member records ─▶ per-node outbox ─▶ call ─▶ handlers
                one per group, chosen at random
 
-Batching works like Nagle's algorithm. A message is sent immediately if its destination has
-acknowledged all earlier messages. Otherwise, it is buffered and sent in the next batch.
+Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
+acknowledged all earlier messages. Otherwise, the message is buffered and sent in the next batch.
 
-Authorization is also enforced by the receiver, which identifies the sending service from the
+Authorization is enforced at both ends. The receiver identifies the sending service from the
 connection and drops any message that the service isn't allowed to publish.
 
-Delivery is at most once: a message is lost if its subscriber stops or is overloaded. Subscribers
+Delivery is at most once: a message is lost if the subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
 subscription receive no traffic.
 """
@@ -77,7 +77,8 @@ YIELD_EVERY = 64
 WAIT_MAX = 0.05
 """The maximum number of seconds that backpressure blocks a publisher.
 
-After a timeout, publishers stop waiting for that destination until it responds again.
+If the wait times out, the destination node is marked as slow and no longer blocks publishers until
+it responds again.
 """
 
 
@@ -379,7 +380,7 @@ class MessageBus:
         return encode(rejected) if rejected else b""
 
     def _accept(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
-        """Dispatch a message. Return False if its subscription has ended or is overloaded."""
+        """Dispatch a message. Return False if the subscription has ended or is overloaded."""
         name = envelope.subscription
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
@@ -512,7 +513,8 @@ class MessageBus:
 class _MessageInbox:
     """The bounded queue behind a `MessageReader`.
 
-    The bus refers only to this object, so that an abandoned reader can be garbage collected.
+    The message bus references this queue rather than the reader, so that an abandoned reader can be
+    garbage collected.
     """
 
     def __init__(self, subscription: Subscription) -> None:
@@ -545,10 +547,10 @@ class MessageReader(ClosableIterator[Message[T]]):
     """An async iterator over transient messages, as returned by `Node.subscribe`.
 
     Use it as an async context manager, so that the subscription starts when you enter the block and
-    is withdrawn when you leave it. Messages that arrived before the reader was closed can still be
+    ends when you exit the block. Messages that arrived before the reader was closed can still be
     read afterward.
 
-    The reader buffers up to 1,024 messages or 16 MiB, and rejects further messages while it is
+    The reader buffers up to 1,024 messages or 16 MiB, and rejects new messages while the buffer is
     full. Cancelling a task that is waiting for a message leaves the subscription open.
 
     Don't instantiate this class yourself.

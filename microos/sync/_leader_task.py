@@ -5,12 +5,12 @@
                     └────────────────────────────────────────────────────────────────┘
 
 Leader tasks are declared with `Service.leader_task`. When the function returns or raises, the node
-resigns and the next candidate starts the function immediately. Each node backs off exponentially
-between its own runs, so that a function in a crash loop can't overload the cluster. The backoff
-resets after a run that lasts at least a minute.
+resigns and the next candidate starts the function immediately. Each node applies exponential
+backoff before running the function again, so that a function in a crash loop can't overload the
+cluster. The backoff resets after a run that lasts at least a minute.
 
-A stopping node cancels the function, but doesn't resign until the function has exited. That can
-take much longer if it runs in a thread (`_cluster/shutdown/leases.py`).
+A stopping node cancels the function, but doesn't resign until the function has exited. This can
+take much longer if the function runs in a thread (`_cluster/shutdown/leases.py`).
 """
 
 from __future__ import annotations

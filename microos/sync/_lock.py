@@ -3,14 +3,14 @@
     async with node.sync.lock("ledger", ttl=10.0, wait=30.0) as lease:
         await ledger.write(total, fence=lease.token)
 
-The wait queue is part of the replicated state. A waiter is notified when its own node applies the
-Raft log entry that grants it the lock.
+The wait queue is part of the replicated state. A waiter is notified when its node applies the Raft
+log entry that grants the lock.
 
-The critical section runs in a cancel scope that is cancelled when the node's session ends. By the
-owner's clock, this happens before the cluster can grant the lock to anyone else. A process that was
-suspended for longer than its TTL detects the loss at its next checkpoint or call to
-`lease.check()`. If it attempts a write before then, a storage system that checks fencing tokens
-rejects the write.
+The critical section runs in a cancel scope that is cancelled when the node's session ends. The
+owner's local timeout expires before the cluster can grant the lock to anyone else. If a process is
+suspended for longer than the TTL, it detects the lost lock at its next checkpoint or call to
+`lease.check()`. Any write that the process attempts before then can be rejected by a storage system
+that checks fencing tokens.
 
 Locks are not reentrant: each `async with` block counts as a separate owner.
 
@@ -112,8 +112,8 @@ class Lease(Handle):
     def lost(self) -> str:
         """Why the owner must stop using the lock, or an empty string while the lease is valid.
 
-        The reason is `expired`, `revoked` or `released`. For a leader task, it is `stopping` while
-        the node shuts down, although the node remains the leader until the task returns.
+        The reason is `expired`, `revoked` or `released`. For a leader task, the reason is
+        `stopping` during shutdown, although the node remains the leader until the task returns.
         """
         if self._released:
             return "released"
@@ -126,8 +126,8 @@ class Lease(Handle):
     def check(self) -> None:
         """Raise an exception if the lease is no longer valid.
 
-        Threads can't be cancelled, so call this before any step that must not run after the lock
-        has been lost. It does no I/O and is thread-safe.
+        Threads can't be cancelled, so call this method before any step that requires the lock to be
+        held. The check does no I/O and is thread-safe.
 
         Raises:
             LeaseLostError: If the lease has ended, or if it belongs to a leader task whose node is
@@ -197,16 +197,16 @@ class Sync(Handle):
 
         Args:
             name: The name of the lock, 1 to 256 characters long.
-            ttl: Seconds for which the lock stays held after its owner stops responding. Defaults to
-                the `sync.ttl` setting. It is rounded up to two election timeouts if necessary, so
+            ttl: Seconds until the lock expires after its owner stops responding. Defaults to the
+                `sync.ttl` setting. The TTL is raised to at least twice the election timeout, so
                 that the lock survives a Raft election.
             wait: Seconds to wait for the lock. Pass 0 to try only once, or `math.inf` to wait
                 forever. Defaults to the `sync.wait` setting.
             limit: The number of owners that may hold the lock concurrently. The default of 1 makes
                 it a mutex, and a higher number makes it a semaphore. If owners pass different
                 limits, the lowest one applies.
-            shared: If true, acquire a read lock, which can be held together with other shared
-                owners but not with an exclusive one.
+            shared: If true, acquire a read lock, which can be held concurrently with other read
+                locks but not with an exclusive lock.
             namespace: The scope of `name`. Locks in different namespaces are independent. Defaults
                 to `"default"`.
 
@@ -270,8 +270,8 @@ class Sync(Handle):
         """Return an async context manager that takes part in a leader election.
 
         Entering the block waits until this candidate is elected, and leaving the block gives up
-        leadership. The exceptions are the same as for any other `Lock`. Elections and ordinary
-        locks have separate namespaces, so their names never conflict.
+        leadership. The context manager raises the same exceptions as any other `Lock`. Elections
+        and ordinary locks have separate namespaces, so their names never conflict.
 
         Args:
             name: The name of the election, 1 to 256 characters long.
@@ -299,8 +299,8 @@ class Sync(Handle):
     def watch_leader(self, name: str) -> Watch[LockOwner | None]:
         """Return an async iterator that yields an election's current leader, and then each change.
 
-        It yields None while there is no leader. A slow reader may skip intermediate leaders, but
-        always receives the latest one.
+        The iterator yields None when there is no leader. A slow reader may skip intermediate
+        leaders, but always receives the latest one.
 
         Args:
             name: The name of the election.
@@ -343,9 +343,9 @@ class Sync(Handle):
 class Lock(Handle):
     """A single-use async context manager that holds a distributed lock while its block runs.
 
-    Don't instantiate this class; call `Sync.lock` or `Sync.leader`. Entering it acquires the lock
-    and returns a `Lease`, and leaving it releases the lock. If the lease is lost in between, the
-    block is cancelled.
+    Don't instantiate this class; call `Sync.lock` or `Sync.leader`. Entering the `async with` block
+    acquires the lock and returns a `Lease`, and exiting the block releases the lock. If the lease
+    is lost while the block is running, the block is cancelled.
 
     If you cancel a task while it is waiting for the lock, the task is removed from the queue. If
     the lock was granted in the meantime, it is released.
@@ -512,8 +512,8 @@ class Lock(Handle):
         """Acquire the lock within one session.
 
         Args:
-            phase: If shutdown reaches this phase before the grant arrives, the lock is released
-                again.
+            phase: If shutdown reaches this phase before the lock is granted, the lock is released
+                instead of being used.
             request_deadline: The deadline for the request to join the queue.
             deadline: The deadline for waiting in the queue.
         """
@@ -570,8 +570,8 @@ class Lock(Handle):
         """Wait in the queue until the lock is granted, the deadline passes or the session ends.
 
         Raises:
-            NoQuorumError: If this node is no longer receiving the Raft log. It would otherwise miss
-                its grant and hold the lock without ever using it.
+            NoQuorumError: If this node is no longer receiving the Raft log. If the node kept
+                waiting, it could be granted the lock without noticing, and never use it.
         """
         while self._token is None and not session.lost:
             self._changed = trio.Event()

@@ -4,8 +4,8 @@
     (no record) ─────────▶ owned by X, token ──────────────────────────────▶ first waiter owns it,
                                                                              or no record
 
-Each owner specifies a limit, which is the maximum number of owners that the lock may have while
-that owner holds it. This single rule covers three kinds of lock:
+Each owner specifies a limit on the number of concurrent owners, and the lowest limit applies. This
+single rule covers three kinds of lock:
 
 | lock | limit |
 |---|---|
@@ -16,14 +16,15 @@ that owner holds it. This single rule covers three kinds of lock:
 Locks are granted in strict FIFO order, so readers can't starve a writer.
 
 Fencing tokens increase strictly across all grants of all locks. A token is normally the index of
-the Raft log entry that granted the lock. Because one entry can grant many locks, the token is
-raised where necessary to one more than the previous token. The latest token is part of the
+the Raft log entry that granted the lock. Because one entry can grant many locks, the actual token
+is the greater of that index and the previous token plus one. The latest token is part of the
 replicated state, so it survives snapshots and restarts.
 
-When a session ends, its waiters are dequeued before its locks are passed on, so that a lock is
-never granted to an ended session.
+When a session ends, its pending requests are dequeued before its locks are reassigned, so that a
+lock is never granted to a session that has already ended.
 
-Releasing a lock and granting it to the next waiter is one atomic step, so waiters never poll.
+Releasing a lock and granting it to the next waiter happen in one atomic step, so waiters never need
+to poll.
 
 Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers). Unlike etcd, which
 builds locks on watched keys, we keep the queue in the state machine.

@@ -107,7 +107,7 @@ class LockFreed(_LockEvent, frozen=True):
 
 
 class LockLost(_LockEvent, frozen=True):
-    """A session ended, so its owner lost the lock. A token of 0 means that it was only waiting."""
+    """A lock was lost because its owner's session ended. The token is 0 for a queued waiter."""
 
     node: str = ""
     """The name of the owner's node."""
