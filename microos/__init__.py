@@ -10,8 +10,9 @@
     async with microos.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = await node.call(charge, "o-1", "4711", 995)
 
-Importing this package loads neither trio nor the node. Names that need them are imported on first
-use (PEP 562), so that the CLI and modules that only declare services start quickly.
+Importing this package loads neither trio nor the node implementation. Names that depend on either
+are imported lazily (PEP 562), which keeps startup fast for the CLI and for modules that only
+declare services.
 """
 
 from __future__ import annotations

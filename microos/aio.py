@@ -3,8 +3,8 @@
     async with microos.aio.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = await node.call(charge, "o-1", "4711", 995)
 
-The node has the same API as under trio. It runs in a dedicated thread, so it remains a cluster
-member even while your event loop is blocked. However, it stops renewing leases until the loop is
+The API is the same as under trio. The node runs in a dedicated thread, so it remains a cluster
+member even while your event loop is blocked, although lease renewal is suspended until the loop is
 responsive again. `async def` handlers, middleware and `update` callbacks run in your event loop.
 """
 
@@ -39,9 +39,9 @@ def open(
 ) -> AbstractAsyncContextManager[Node, None]:
     """Return an async context manager that runs a node for an asyncio application.
 
-    This is the asyncio counterpart of `microos.open`, which describes startup, shutdown and the
-    exceptions in detail. Cancelling the task shuts the node down gracefully; cancelling it again
-    during the data handover aborts the shutdown.
+    This is the asyncio counterpart of `microos.open`; see that function for details of startup,
+    shutdown and exceptions. Cancelling the enclosing task shuts the node down gracefully, and a
+    second cancellation during the data handover aborts the shutdown.
 
     Args:
         services: The services that this node provides.

@@ -3,11 +3,11 @@
     with microos.blocking.open(orders, seeds=["127.0.0.1:7946"]) as node:
         receipt = node.call(charge, "o-1", "4711", 995)
 
-The node has the same methods as under trio, but they are thread-safe and block the calling thread
-until they complete. The node itself runs in a dedicated thread, while handlers, middleware and
-`update` callbacks run in worker threads.
+The API is the same as under trio, except that every method is thread-safe and blocks the calling
+thread until the operation completes. The node itself runs in a dedicated thread, while handlers,
+middleware and `update` callbacks run in worker threads.
 
-For type hints, import the blocking variants of the node's classes from here, such as
+For type hints, import the blocking variants of the node's classes from this module, such as
 `microos.blocking.Bucket` in place of `microos.kv.Bucket`.
 """
 
@@ -47,9 +47,9 @@ def open(
 ) -> AbstractContextManager[Node, None]:
     """Return a context manager that runs a node for a threaded application.
 
-    This is the blocking counterpart of `microos.open`, which describes startup, shutdown and the
-    exceptions in detail. A `KeyboardInterrupt` or `SystemExit` during the data handover aborts the
-    shutdown.
+    This is the blocking counterpart of `microos.open`; see that function for details of startup,
+    shutdown and exceptions. A `KeyboardInterrupt` or `SystemExit` during the data handover aborts
+    the shutdown.
 
     Args:
         services: The services that this node provides.
@@ -90,10 +90,10 @@ def lazy(
 ) -> LazyNode:
     """Return a node that opens on first use, once in each process.
 
-    Store the result in a global variable if your server forks its workers, as gunicorn and Celery
-    do. The node stops when the process exits or when you call `close()`. Invalid settings are
-    reported immediately; any other exception that `microos.open` can raise is deferred until first
-    use.
+    Use this function if your server forks its workers, as gunicorn and Celery do, and store the
+    result in a global variable. The node stops when the process exits or when you call `close()`.
+    Invalid settings are reported immediately; any other exception that `microos.open` can raise is
+    deferred until first use.
 
     Args:
         services: The services that this node provides.
@@ -126,9 +126,10 @@ def lazy(
 def current_node() -> Any:
     """Return the node that is running the current handler, or else the process's only open node.
 
-    The result always has the blocking API, even if the node was opened with `microos.open` or
-    `microos.aio.open`, so use it in code that runs in a thread, such as a FastAPI `def` endpoint.
-    If no node is open and there is exactly one `lazy` node, this function opens it.
+    The returned node always exposes the blocking API, even if it was opened with `microos.open` or
+    `microos.aio.open`. Use this function in code that runs in a thread, such as a FastAPI `def`
+    endpoint. If no node is open and there is exactly one `lazy` node, that node is opened
+    automatically.
 
     Raises:
         RuntimeError: If no node is open, or if more than one node is open.

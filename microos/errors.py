@@ -20,12 +20,13 @@
     ├── ShutdownError         the node stopped before it had handed over its data
     └── SettingsError         invalid settings, all reported before any socket is opened
 
-A retry policy only needs to distinguish the first three branches. FoundationDB classifies its
-errors in the same way, by whether they are retryable and whether the change may have been
-committed.
+A retry policy only needs to distinguish between `UnavailableError`, `UncertainError` and
+`RejectedError`. FoundationDB classifies its errors in the same way, by whether they are retryable
+and whether the change may have been committed.
 
 Every error has a machine-readable `reason`, drawn from a fixed set for each class, and further
-details in `facts`. Its message is a single line that names the subject, the problem and the remedy.
+details in `facts`. The error message is a single line that states what failed, why, and how to fix
+it.
 """
 
 from __future__ import annotations
@@ -80,8 +81,8 @@ class MicroosError(Exception):
     """The load report (`rpc.messages.LoadReport`) that the callee sent with the error, if any."""
 
     _origin: Literal["application", "microos", "request"]
-    """Where the error originated. If it escapes from a handler, this determines which error the
-    caller receives (`service/_serving.py`).
+    """Where the error originated. If the error propagates out of a handler, its origin determines
+    which exception the caller receives (`service/_serving.py`).
     """
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
@@ -112,7 +113,7 @@ class UnavailableError(MicroosError):
     """The operation had no effect, so it is safe to retry.
 
     `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `retries`,
-    `bind` or `storage`, unless a subclass defines its own.
+    `bind` or `storage`, unless a subclass defines its own codes.
 
     Example:
         >>> list_offers = microos.remote("offers.list", returns=list[str])
@@ -147,8 +148,8 @@ class NoMemberError(UnavailableError):
 class NoQuorumError(UnavailableError):
     """Too few nodes responded to form a quorum.
 
-    `reason` is `voters` for the Raft log, `replicas` for the key-value store, or `stopped` if this
-    node has stopped.
+    `reason` is `voters` if too few Raft voters responded, `replicas` if too few key-value store
+    replicas responded, or `stopped` if this node has stopped.
 
     Example:
         >>> try:
@@ -217,11 +218,13 @@ class RejectedError(MicroosError):
     """The request was rejected, and retrying it unchanged won't help.
 
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
-    ended) or `needed` (a voter can't leave); buckets also use `no_data_dir` and `bucket_kind`.
+    ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir` and
+    `bucket_kind`.
 
     To reject a call, raise this class or your own subclass from a handler. If the calling process
-    has imported your subclass, the error is re-raised there with its type and attributes intact.
-    Otherwise, it is raised as the nearest base class that the process has imported.
+    has imported your subclass, the error is re-raised in that process with its type and attributes
+    intact. Otherwise, the caller receives an instance of the nearest base class that it has
+    imported.
 
     Example:
         >>> stock = microos.Service("stock")
@@ -297,9 +300,9 @@ class RemoteError(MicroosError):
     """The handler ran and failed, so it may have had side effects.
 
     If the handler failed with a microos error, for example from a nested call or a lock,
-    `__cause__` is a copy of that error. `facts["type"]` names the original exception, and
-    `facts["id"]` identifies the callee's log record. `reason` is `handler`, or `caller` if the
-    iterator that the caller was streaming to the handler raised an exception.
+    `__cause__` is a copy of that error. `facts["type"]` is the name of the original exception
+    class, and `facts["id"]` identifies the callee's log record. `reason` is normally `handler`; it
+    is `caller` if the exception came from the caller's input stream.
 
     Example:
         >>> math = microos.Service("math")
@@ -398,9 +401,9 @@ class StorageError(MicroosError):
 class ShutdownError(MicroosError):
     """The node stopped before it had handed its data over to the remaining nodes.
 
-    This error is raised when the `open()` block exits. The message names the data at risk and the
-    cause, and `reason` is `stalled` (`shutdown.stall_timeout`), `timeout`
-    (`shutdown.drain_timeout`) or `aborted`.
+    This error is raised when the `open()` block exits. The message describes which data is at risk
+    and why. `reason` is `stalled` (`shutdown.stall_timeout`), `timeout` (`shutdown.drain_timeout`)
+    or `aborted`.
 
     Example:
         >>> async def main():

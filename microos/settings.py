@@ -2,13 +2,13 @@
 
     preset  <  microos.toml  <  MICROOS_* environment  <  arguments          later wins
 
-Each field's annotation defines its type and range, and its docstring describes it. Loading,
-validation, the commented TOML from `explain` and docs/settings.md are all driven by these
-annotations and docstrings.
+Each field's annotation defines the setting's type and range, and the field's docstring provides the
+description. These annotations and docstrings drive loading and validation, and are used to generate
+docs/settings.md and the commented TOML that `explain` returns.
 
-Creating a `Settings` object converts and validates each field in isolation. The constraints between
-fields are only checked by `validate`, which `load` and `microos.open` call, so you can build up
-settings in several steps.
+Creating a `Settings` object converts and validates each field in isolation. Cross-field constraints
+aren't checked until `load` or `microos.open` calls `validate`, so you can build up settings in
+several steps.
 """
 
 import ipaddress
@@ -201,7 +201,8 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     uncommitted_bytes_max: _EntrySize = 64 * 1024 * 1024
     """The maximum size in bytes of the leader's uncommitted entries. Once this limit is reached,
-    new commands are queued, and fail with `OverloadedError` if their deadline expires.
+    new commands are queued, and a command fails with `OverloadedError` if its deadline expires
+    while it is in the queue.
     """
 
     apply_bytes_max: _Number = 1024 * 1024
@@ -225,9 +226,9 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     learners: _Number = 10
     """The number of nodes that replicate the Raft log without voting. Any additional nodes become
-    observers, which stream the replicated state from a voter or learner, provide the same API, and
-    are promoted when a voter or learner is lost. Fewer learners reduce the replication load on the
-    leader.
+    observers, which stream the replicated state from a voter or learner. Observers provide the same
+    API as other nodes, and are promoted when a voter or learner is lost. Lower values reduce the
+    replication load on the leader.
     """
 
     observer: bool = False
@@ -246,8 +247,8 @@ class RaftSettings(Section, frozen=True, kw_only=True):
 
     evidence: bool = True
     """Whether followers start an election immediately when there is evidence that the leader's
-    process has died, meaning that the connection to the leader was lost and a reconnection attempt
-    was refused.
+    process has died. A lost connection to the leader, followed by a refused reconnection attempt,
+    counts as such evidence.
     """
 
     @property
@@ -267,13 +268,13 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
 
     files: tuple[str, ...] = ()
     """TOML, JSON or YAML files that contain config documents. The files are reloaded when they
-    change. Later files override earlier ones, and the cluster's documents override them all. YAML
-    requires the `yaml` extra.
+    change. Later files override earlier ones, and documents stored in the cluster override all
+    files. YAML requires the `yaml` extra.
     """
 
     url: _Url = ""
-    """The URL of a remote JSON or TOML config file. It uses the same structure as the local `files`
-    and takes precedence over them.
+    """The URL of a remote JSON or TOML config file. The remote file has the same structure as the
+    local `files` and takes precedence over them.
     """
 
     url_interval: _Seconds = 30.0
@@ -281,10 +282,10 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
 
     values: _Assignments = None
     """Local overrides for cluster config values, such as `orders.limits.per_minute=100`. Each
-    value is parsed as the type passed to `config.value`; without a type, it is parsed as JSON,
-    falling back to a plain string. Overrides are usually set with environment variables such as
-    MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. They are redacted when settings are printed, but
-    `microos config get` shows them.
+    value is parsed as the type passed to `config.value`; if no type is given, the value is parsed
+    as JSON, falling back to a plain string. Overrides are usually set with environment variables
+    such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. The values are redacted when settings are
+    printed, but are visible in the output of `microos config get`.
     """
 
 
@@ -326,9 +327,9 @@ class EventSettings(Section, frozen=True, kw_only=True):
     """Whether this node publishes platform events, such as `microos.member.died`."""
 
     backend: _Backend = ""
-    """The URL of a Redis server to store events in, such as `redis://HOST:PORT/0`. It must be the
-    same on all nodes, including clients, and requires the `redis` extra. If empty, events are
-    stored in the Raft log. The URL is never printed, because it may contain a password.
+    """The URL of a Redis server to store events in, such as `redis://HOST:PORT/0`. This setting
+    requires the `redis` extra and must be the same on all nodes, including clients. If empty,
+    events are stored in the Raft log. The URL is never printed, because it may contain a password.
     """
 
 
@@ -342,8 +343,8 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     """
 
     client_id: str = ""
-    """The service account that this node authenticates as. If it is set, outgoing calls carry an
-    access token, which is renewed automatically.
+    """The service account that this node authenticates as. If an account is set, outgoing calls
+    carry an access token, which is renewed automatically.
     """
 
     client_secret: _Password = ""
@@ -381,13 +382,15 @@ class RingSettings(Section, frozen=True, kw_only=True):
     """
 
     weight: _Weight = 1
-    """This node's relative share of the keys. Doubling the weight doubles its share."""
+    """This node's relative share of the keys. A node with twice the weight stores twice as many
+    keys.
+    """
 
     zone: str = ""
-    """This node's failure domain, such as a rack, host or availability zone. Voters and the
-    replicas of each key are placed in different zones. A name like `eu/a` denotes a zone in the
-    region `eu`; replicas and voters are spread across regions first, and calls are routed to
-    another region only if the local region has no available instance.
+    """This node's failure domain, such as a rack, host or availability zone. Voters are spread
+    across zones, as are the replicas of each key. A name like `eu/a` denotes a zone in the region
+    `eu`. Replicas and voters are spread across regions first, and calls are routed to another
+    region only if the local region has no available instance.
     """
 
     batch_window: _Seconds = 1.0
@@ -427,7 +430,8 @@ class KvSettings(Section, frozen=True, kw_only=True):
     durable_quota: _Quota = limits.KV_DURABLE_QUOTA
     """The combined quota in bytes for all durable buckets, up to 128 MiB. Each key incurs about 220
     bytes of overhead in addition to its name and value. The Raft leader's setting applies to the
-    whole cluster, so set it on every node that can vote. Lowering the quota never removes data.
+    whole cluster, so set the same quota on every node that can become a voter. Lowering the quota
+    never removes data.
     """
 
     require_data_dir: bool = True
@@ -454,7 +458,7 @@ class KvSettings(Section, frozen=True, kw_only=True):
     tombstone_window: _Seconds = 3600.0
     """The retention period in seconds for the tombstones of deleted and expired keys. The window is
     shortened while tombstones use more than 5% of `memory`. Lower values save memory; higher values
-    preserve older writes made at consistency level `one` on the minority side of a network
+    allow writes at consistency level `one` to survive longer on the minority side of a network
     partition.
     """
 
@@ -472,9 +476,9 @@ class RpcSettings(Section, frozen=True, kw_only=True):
     """The default call timeout in seconds, used if neither the caller nor the endpoint sets one."""
 
     threads: _Number = 40
-    """The size of the thread pool for `def` handlers; further calls wait for a free thread. A
-    separate pool of this size is used for each level of call nesting, so that nested calls can't
-    deadlock, and streaming handlers have separate pools.
+    """The size of the thread pool for `def` handlers. When all threads are busy, additional calls
+    wait for one to become free. Each level of call nesting uses a separate pool of this size, so
+    that nested calls can't deadlock. Streaming handlers also use separate pools.
     """
 
     idle: _Seconds = 300.0
@@ -499,8 +503,8 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
 
     grace_period: _Delay = 25.0
     """The total number of seconds that a stopping node waits for calls, event handlers, leader
-    tasks and critical sections to finish. If the code that holds a lease is still running after
-    that, the lease is left to expire instead of being released.
+    tasks and critical sections to finish. If the code that holds a lease is still running after the
+    grace period, the lease is left to expire instead of being released.
     """
 
     drain_timeout: _Delay | None = None
@@ -522,8 +526,8 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """
 
     sample: _Fraction = 0.01
-    """The sampling rate: the fraction of requests whose traces are stored. With 0, only the traces
-    of failed and slow requests are stored.
+    """The sampling rate: the fraction of requests whose traces are stored. If the rate is 0, only
+    the traces of failed and slow requests are stored.
     """
 
     slow: _Seconds = 1.0
@@ -551,7 +555,7 @@ class TraceSettings(Section, frozen=True, kw_only=True):
 class Settings(Section, frozen=True, kw_only=True):
     """The immutable settings of one node.
 
-    Use `load` to read them from a file and the environment, or start from one of the presets
+    Use `load` to read settings from a file and the environment, or start from one of the presets
     `local`, `lan` and `wan`. Every field is an optional keyword argument, and a section can be
     given as a mapping.
 
@@ -595,10 +599,11 @@ class Settings(Section, frozen=True, kw_only=True):
     """The cluster's label. Nodes with different labels ignore each other."""
 
     secret: _Secret = None
-    """The cluster secret, which encrypts and authenticates all traffic. Generate it with `microos
-    keygen` and set it with MICROOS_SECRET. It is required unless `bind` is a loopback address, and
-    is never printed. To rotate it, list several secrets separated by commas: the first is used for
-    encryption, and all of them are accepted for decryption.
+    """The cluster secret, which encrypts and authenticates all traffic. Generate a secret with
+    `microos keygen` and pass it in the MICROOS_SECRET environment variable. The secret is required
+    unless `bind` is a loopback address, and is never printed. To rotate secrets, specify a
+    comma-separated list: the first is used for encryption, and all of them are accepted for
+    decryption.
     """
 
     join_token: _Secret = None
@@ -610,8 +615,8 @@ class Settings(Section, frozen=True, kw_only=True):
     client: bool = False
     """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
-    mode for scripts, and for services that rely on dedicated nodes. Clients ignore `bootstrap`,
-    `data_dir` and the `bind` port.
+    mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
+    ignore `bootstrap`, `data_dir` and the `bind` port.
     """
 
     data_dir: Path | None = None
@@ -694,7 +699,7 @@ class Settings(Section, frozen=True, kw_only=True):
     ) -> "Settings":
         """Return validated settings from a preset, a file, the environment and the arguments.
 
-        Each of those sources overrides the ones before it.
+        The sources are applied in that order, and later sources override earlier ones.
 
         Args:
             path: A TOML file. Defaults to `microos.toml` in the working directory, if it exists.
@@ -804,7 +809,7 @@ class Settings(Section, frozen=True, kw_only=True):
     def explain(self) -> str:
         """Return these settings as TOML, with each field's documentation in a comment.
 
-        Loading the result reproduces the settings, except that secrets are omitted.
+        Secrets are omitted. Otherwise, loading the returned TOML reproduces these settings exactly.
         """
         return _TOML_HEADER + to_commented_toml(self)
 
@@ -818,8 +823,8 @@ _REMOVED = (
     *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
     "gossip.dial_timeout_min",
 )
-"""Settings that have been removed. They aren't typos, so suggesting a similar name would be
-misleading.
+"""Settings that have been removed. These names aren't typos, so the error message shouldn't suggest
+a similar setting.
 """
 
 _SECTIONS: dict[str, Any] = {

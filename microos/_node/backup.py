@@ -4,10 +4,10 @@
     restore   file ─▶ the next epoch of a running cluster
 
 A backup contains the config with its history and audit trail, accounts, policy rules and durable
-buckets, and optionally the events and their consumer offsets. Sessions, locks and the ring belong
-to running processes, so they aren't backed up and are unaffected by a restore. The new epoch is
-higher than the backup's epoch, which ensures that new fencing tokens exceed any that the original
-cluster issued.
+buckets, and optionally the durable events and consumer offsets. Sessions, locks and the ring belong
+to running processes, so they aren't backed up and are unaffected by a restore. A restore starts an
+epoch higher than the one recorded in the backup, so that new fencing tokens are greater than any
+issued by the original cluster.
 
 The file uses the checksummed snapshot format (`_storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.

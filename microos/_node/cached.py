@@ -55,9 +55,9 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done_co:
         """Invalidate the cached result for these arguments, cluster-wide.
 
-        Once this returns, subsequent calls never receive a result whose computation started before
-        the invalidation. To invalidate a cached method, access it through the class:
-        `Shop.price.invalidate(shop, "book")`.
+        Once this method returns, calls to the cached function never receive a result whose
+        computation started before the invalidation. To invalidate a cached method, access it
+        through the class: `Shop.price.invalidate(shop, "book")`.
 
         Args:
             args: The positional arguments of the call to invalidate.
@@ -72,8 +72,8 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     def clear(self) -> Done_co:
         """Invalidate all of the function's cached results.
 
-        This takes time proportional to the number of results, and returns once they have all been
-        removed. It raises the same errors as `invalidate`.
+        This method returns once every result has been removed, which takes time proportional to the
+        number of results. It raises the same errors as `invalidate`.
         """
 
     @overload
@@ -109,30 +109,31 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
     function gains `invalidate(*args, **kwargs)` and `clear()` methods.
 
     To prevent a cache stampede, only one caller in the cluster runs the function for a given set of
-    arguments, while the others wait for its result. Every caller, including the one that ran the
-    function, receives a copy of the result, decoded according to the return annotation. Exceptions
-    aren't cached: if the function raises, or its result can't be stored, the waiting callers all
-    run it concurrently. If the caller that is running the function is cancelled, one of the waiting
-    callers takes over. Under memory pressure, the least recently used results are evicted, and if
-    the KV store fails, each caller runs the function itself.
+    arguments, while the other callers wait for the result. Every caller, including the one that ran
+    the function, receives a copy of the result, decoded according to the return annotation.
+    Exceptions aren't cached: if the function raises, or its result can't be stored, the waiting
+    callers all run the function concurrently. If the caller that is running the function is
+    cancelled, one of the waiting callers takes over. The least recently used results are evicted
+    under memory pressure. If the KV store fails, each caller runs the function itself.
 
-    The cache uses `microos.current_node()`. A cached `def` function blocks, so call it from a
-    thread.
+    The cache uses `microos.current_node()`. A cached `def` function blocks its caller, so call it
+    from a thread rather than from an event loop.
 
     Args:
         ttl: Seconds after which a cached result expires.
-        timeout: Seconds that one caller may spend in the function before another one takes over and
-            the late result is discarded. It also bounds how long a caller waits for others before
-            running the function itself. Defaults to 30.
-        name: Functions with the same name share their results. It defaults to the module and
-            qualified name, such as `shop.weather`. An unnamed closure or bound method shares
-            results only with instances that captured the same immutable values. If it captured
-            anything else, or is a lambda, its results are private, although `invalidate` and
-            `clear` still apply to all workers.
+        timeout: Seconds that one caller may spend in the function before another caller takes over
+            and the first caller's result is discarded. This also limits how long a caller waits for
+            a result before running the function itself. Defaults to 30.
+        name: The cache name. Functions with the same cache name share their results. Defaults to
+            the function's module and qualified name, such as `shop.weather`. Without an explicit
+            name, closures and bound methods share results only if they captured the same immutable
+            values. Lambdas, and functions that captured any other kind of value, never share
+            results, although `invalidate` and `clear` still apply to all workers.
 
     Raises:
-        TypeError: If the return type isn't supported. Calling the function also raises it if an
-            argument can't be part of a key, or if the result doesn't match the return type.
+        TypeError: If the return type isn't supported. The decorated function also raises
+            `TypeError` if an argument can't be part of a key, or if the result doesn't match the
+            return type.
         ValueError: If `ttl` or `timeout` is not positive.
 
     Example:
@@ -308,7 +309,8 @@ class _CachedResults:
 def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:
     """Return the cache key prefix and suffix for a function that was cached without `name=`.
 
-    A random suffix keeps results private, while other workers can still invalidate them by prefix.
+    If the function's results can't be shared, the suffix is random. The prefix is still the same in
+    every worker, so that any worker can invalidate those results.
     """
     captured = _captured_by(function)
     if captured is not None:

@@ -302,13 +302,14 @@ class Node(Handle):
         Args:
             callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.
             arguments: The handler's positional arguments, which type checkers verify unless
-                `callee` is a stub. One of them may be an async iterator, whose items are streamed
+                `callee` is a stub. One argument may be an async iterator, whose items are streamed
                 as the handler reads them.
             timeout: The total number of seconds for all attempts. Defaults to the endpoint's
                 timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
-                a handler, it is capped by the caller's remaining deadline.
+                a handler, the timeout is capped at the time remaining until that handler's
+                deadline.
             key: An affinity key. Calls with the same key are routed to the same instance for as
-                long as it is usable.
+                long as that instance is usable.
             node: Only call the node with this name or ID.
             version: Only call instances of this version.
             labels: Only call instances that have all of these labels.
@@ -401,9 +402,9 @@ class Node(Handle):
     async def publish(self, topic: str, message: Any) -> int:
         """Publish a transient message to all current subscribers of a topic (pub/sub).
 
-        Delivery is at most once: the message is lost if a subscriber stops or is overloaded. Within
-        a group, only one subscriber receives it. If the call is cancelled, some subscribers may
-        still receive the message.
+        Delivery is at most once: a subscriber that stops or is overloaded misses the message.
+        Within a consumer group, only one subscriber receives each message. If the call is
+        cancelled, some subscribers may still receive the message.
 
         Args:
             topic: A dot-separated name, such as `order.placed`.
@@ -430,8 +431,8 @@ class Node(Handle):
     def subscribe(self, *patterns: str, type: Any = Any, group: str = "") -> MessageReader[Any]:
         """Return an async iterator over the transient messages published to some topics.
 
-        The subscription starts when you enter it with `async with`, or otherwise at the first read.
-        In a service, declare a handler with `Service.on` instead.
+        The subscription starts when you enter the `async with` block or, if you don't use one, when
+        you first read from the iterator. In a service, declare a handler with `Service.on` instead.
 
         Args:
             patterns: Topic patterns, in which `*` matches one segment and `**` matches any number
@@ -469,8 +470,8 @@ class Node(Handle):
     def http_token(self) -> str:
         """The bearer token for the HTTP API of every node in the cluster.
 
-        `microos console` prints it. Until the node has identified its cluster, the token is empty
-        and all requests are denied.
+        The `microos console` command prints this token. Until the node has identified its cluster,
+        the token is empty and all HTTP API requests are denied.
         """
         import hmac  # Imported lazily, because few applications need it.
 
@@ -496,20 +497,21 @@ class Node(Handle):
     async def wait_ready(self, timeout: float = math.inf) -> None:
         """Wait until this node has joined the cluster, caught up, and received its data.
 
-        That data consists of the node's KV replicas and durable events, so a rolling deployment
-        that waits for each node to become ready doesn't lose any data. The data only has to arrive
-        once; a later peer failure doesn't reset that condition. Client nodes hold no data, so they
-        skip this step.
+        A node's data consists of its KV replicas and durable events, so a rolling deployment loses
+        nothing as long as it waits for each node to become ready. Only the initial data transfer is
+        awaited, not transfers caused by later peer failures. Client nodes store no data, so they
+        don't wait for a transfer.
 
-        By the time this returns, the node's durable subscribers have joined their consumer groups,
-        and if it has a service account (`auth.client_id`), it has requested its first token.
-        Cancelling the wait has no side effects.
+        By the time this method returns, the node's durable subscribers have joined their consumer
+        groups. A node with a service account (`auth.client_id`) has also requested its first access
+        token. Cancelling the wait has no side effects.
 
         Args:
             timeout: Seconds to wait. There is no limit by default.
 
         Raises:
-            NoQuorumError: If the node isn't ready in time. The message says what it is waiting for.
+            NoQuorumError: If the node isn't ready in time. The error message states which condition
+                hasn't been met.
         """
         require_seconds("timeout", timeout)
         clock = self._kernel.runtime.clock
@@ -543,9 +545,9 @@ class Node(Handle):
     async def leave(self) -> None:
         """Decommission this node, as `microos leave` does. Exit the `open()` block afterward.
 
-        Exiting the block without this call merely stops the node, and a stopped voter with a data
-        directory remains a Raft voter until `raft.dead_after` has passed. If the call is cancelled,
-        the node may already be draining, so you should still exit the block.
+        If you exit the block without calling this method, the node is merely stopped: a Raft voter
+        with a data directory then remains in the voter set until `raft.dead_after` has elapsed. If
+        the call is cancelled, the node may already be draining, so you should still exit the block.
 
         Raises:
             ShutdownError: If the node left without handing over all of its data.
@@ -558,10 +560,10 @@ class Node(Handle):
     def abort_shutdown(self) -> None:
         """Cut the shutdown short, without waiting for running handlers or the data handover.
 
-        Call it on a second SIGTERM or SIGINT if your application handles signals itself. It returns
-        immediately, is thread-safe, and can be called from a signal handler. If any data hasn't
-        been handed over, the `open()` block raises `ShutdownError`. If the shutdown hasn't started
-        yet, the call takes effect when it does.
+        If your application handles signals itself, call this method on a second SIGTERM or SIGINT.
+        The method returns immediately, is thread-safe, and can be called from a signal handler. If
+        any data hasn't been handed over, the `open()` block raises `ShutdownError`. If the shutdown
+        hasn't started yet, it is aborted as soon as it starts.
         """
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._kernel.shutdown.abort)
@@ -583,13 +585,14 @@ class Node(Handle):
         """Return a backup of the config and its history, accounts, policy and durable buckets.
 
         The backup is a consistent snapshot at a single position in the Raft log, ready to be
-        written to a file. It is encrypted if the cluster has a secret. Cancelling a backup has no
-        effect on the cluster.
+        written to a file. If the cluster has a secret, the backup is encrypted. Cancelling a backup
+        has no effect on the cluster.
 
         Args:
             events: If true, include the durable events. Defaults to false.
-            stale: If true, back up this node's local state without confirming it with a quorum. Use
-                this when the cluster has lost quorum. Defaults to false.
+            stale: If true, back up this node's local state without asking a quorum to confirm that
+                the state is up to date. Use this option when the cluster has lost quorum. Defaults
+                to false.
             timeout: Seconds to wait for a quorum. Defaults to 10.
 
         Raises:

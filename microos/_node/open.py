@@ -4,9 +4,9 @@
         await node.wait_ready()
 
 `open` validates the settings, opens the node's files, starts the kernel (`_cluster/kernel.py`) and
-attaches the features to it, and then stops the node when the block exits. `open_in_runtime` does
-the same in a given runtime, for the simulator. `opener` is shared with the front ends that don't
-run under trio, `microos.aio` and `microos.blocking`.
+attaches the features to the kernel. When the block exits, the node is stopped. `open_in_runtime`
+runs a node in a caller-supplied runtime, as the simulator requires. `opener` is shared with the
+front ends that don't run under trio, `microos.aio` and `microos.blocking`.
 """
 
 from __future__ import annotations
@@ -74,23 +74,24 @@ def open(
 ) -> AbstractAsyncContextManager[Node, None]:
     """Return an async context manager that runs a node for a trio application.
 
-    Entering it starts the node and waits briefly for it to join the cluster. When the block exits,
-    the node finishes its in-flight work and hands its data over to the remaining nodes, for as long
-    as the handover makes progress. Ctrl-C or `node.abort_shutdown()` cuts this wait short, but
-    cancellation doesn't.
+    Entering the block starts the node and waits briefly until the node has joined the cluster. When
+    the block exits, the node finishes its in-flight work and hands its data over to the remaining
+    nodes. It keeps waiting for as long as the handover makes progress. Ctrl-C or
+    `node.abort_shutdown()` cuts this wait short, but cancellation doesn't.
 
     For asyncio, use `microos.aio.open`; for threads, use `microos.blocking.open`.
 
     Args:
         services: The services that this node provides.
-        seeds: The `HOST:PORT` addresses of some nodes in the cluster, which should be the same on
-            every node. Defaults to `settings.seeds`. Without any seeds, the node bootstraps a new
-            cluster or joins its application's other workers. Workers are recognized by a shared
-            `data_dir` or, without one, by having the same parent process and service names.
+        seeds: The `HOST:PORT` addresses of some nodes in the cluster. Use the same list on every
+            node. Defaults to `settings.seeds`. Without any seeds, the node bootstraps a new cluster
+            or joins its application's other workers. Processes count as workers of the same
+            application if they share a `data_dir` or, when none is set, have the same parent
+            process and service names.
         settings: The node's settings. Defaults to `Settings.load()`, which reads `microos.toml` and
             the environment.
         middleware: Functions that wrap calls, attempts and handlers, outermost first. Decorate one
-            with `microos.middleware` to restrict it to some of those stages.
+            with `microos.middleware` to restrict it to specific stages.
         observe: A callback, invoked as `observe(source, event)` for every diagnostic event.
             By default, events that are relevant to operators are sent to the standard library
             logger `microos`. If the callback raises, the node logs the error once, counts it under
@@ -158,8 +159,8 @@ def opener(
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
     """Return an observer that records diagnostic events for `node.logs`.
 
-    The observer forwards each event to `observe` if that is given, and otherwise logs the events
-    that are relevant to operators.
+    If `observe` is given, the observer also forwards each event to that callback. Otherwise, it
+    logs the events that are relevant to operators.
     """
     converter = DiagnosticConverter()
 
@@ -276,7 +277,7 @@ async def _enter_directory(
 ) -> tuple[SystemDisk | None, DirectorySharing | None]:
     """Return the data directory (if this process locked it) and the workers' shared state.
 
-    Both are released when `stack` unwinds.
+    The directory lock and the shared state are released when `stack` unwinds.
     """
     siblings, disk = None, None
     # With join tokens, every node must be admitted individually, so worker processes can't share a
@@ -455,7 +456,7 @@ async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
     """Wait for the shutdown, and abort it on Ctrl-C.
 
     Trio's cancellation is level-triggered, so a second cancellation can't be distinguished from the
-    first.
+    first and can't serve as the signal to abort.
     """
     try:
         with trio.CancelScope(shield=True):
@@ -468,8 +469,8 @@ async def _wait_stopped(kernel: Kernel, stopped: trio.Event) -> None:
 def _unwrap_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Unwrap a group that holds a single exception.
 
-    `Cancelled` exceptions are ignored if the group contains any others, so a block that raises
-    while it is being cancelled propagates its own exception.
+    `Cancelled` exceptions are ignored if the group also contains other exceptions, so a block that
+    raises while it is being cancelled propagates its own exception.
     """
     _, others = group.split(trio.Cancelled)
     return unwrap_group(others or group)

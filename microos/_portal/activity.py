@@ -1,9 +1,9 @@
 """Tracks the application code that a node runs in other threads.
 
-Cancelling the node's task doesn't stop that code immediately: a thread can't be cancelled at all,
-and an asyncio task only stops once its event loop processes the cancellation. Adapters therefore
-notify the current `Activity` when the code has actually finished, and `LoopMonitor` checks whether
-the application's event loop is still running callbacks.
+Cancelling the node task that started such code doesn't stop the code immediately: a thread can't be
+cancelled at all, and an asyncio task only stops once its event loop processes the cancellation.
+Adapters therefore notify the current `Activity` when the code has actually finished, and
+`LoopMonitor` checks whether the application's event loop is still running callbacks.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class LoopMonitor:
         self._response: trio.Event | None = None
 
     async def probe(self) -> None:
-        """Wait until the application's event loop runs a callback. Concurrent probes share one."""
+        """Wait until the application's event loop runs a callback. Concurrent probes are merged."""
         if self._response is None:
             self._response = trio.Event()
             self.ping(self._respond)

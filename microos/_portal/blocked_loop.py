@@ -4,7 +4,8 @@
     watchdog     sees a stale heartbeat ─▶ samples which handler the event loop is running
     event loop   wakes up late ─▶ reports how long it was blocked, and by which handler
 
-A node with a blocked event loop can't respond, and its peers declare it dead after a few seconds.
+A node with a blocked event loop can't respond to probes, so its peers declare it dead after a few
+seconds.
 """
 
 from __future__ import annotations

@@ -45,15 +45,15 @@ BATCH_THRESHOLD = 4
 """The number of in-flight requests at which wake-ups of the application's loop are batched."""
 
 CANCEL_TIMEOUT = 5.0
-"""Seconds to wait for a cancelled coroutine to finish its cleanup, which could otherwise hang
-forever. Leases don't rely on this wait (see `_portal/activity.py`), and during shutdown it is cut
-short when the grace period expires.
+"""Seconds to wait for a cancelled coroutine to finish its cleanup, in case the cleanup hangs.
+Leases don't depend on this timeout (see `_portal/activity.py`). During shutdown, the wait also ends
+when the grace period expires.
 """
 
 CANCELLATION_WINDOW = 0.1
 """Repeated cancellations within this many seconds are treated as one. `asyncio.run` cancels a task
-a second time if the main task cancelled it without awaiting it, and that must not abort a graceful
-shutdown and lose data.
+a second time if the main task cancelled it but didn't await it. That second cancellation must not
+abort a graceful shutdown, or data could be lost.
 """
 
 
@@ -108,8 +108,8 @@ def _unshare(loop: Any) -> None:
     """Replace the selector of an event loop that a forked child process has inherited.
 
     Parent and child would otherwise share one epoll instance. When the child exits, `asyncio.run`
-    would unregister the wake-up socket for both processes, and the parent would never receive
-    another result from its node.
+    would unregister the wake-up socket for both processes, and the parent would stop receiving
+    results from its node.
     """
     loop._selector = selectors.DefaultSelector()
     loop._ssock.close()
@@ -365,8 +365,9 @@ def _resolve(future: asyncio.Future[None]) -> None:
 class AsyncioBlock(HeldBlock):
     """Keeps one of the node's context managers open during an `async with` block.
 
-    If the node's context manager exits first, the application's block is cancelled and then raises
-    the exception from the node, much as `asyncio.timeout` raises `TimeoutError`.
+    If the node's context manager exits before the block does, the block is cancelled and the
+    context manager's exception is raised in the application, in the same way that `asyncio.timeout`
+    raises `TimeoutError`.
     """
 
     _is_in_block = _was_interrupted = False
@@ -439,8 +440,8 @@ async def _wait_shielded(
 ) -> asyncio.CancelledError | None:
     """Wait for a future, deferring cancellation. Return the `CancelledError`, if there was one.
 
-    Callers must re-raise that same exception object, because anyio identifies its own cancellations
-    by their message.
+    Callers must re-raise that same exception object, because anyio recognizes its own cancellations
+    by the exception's message.
 
     Args:
         abort: Called if a cancellation arrives after `CANCELLATION_WINDOW`.
@@ -490,7 +491,7 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
         return self
 
     async def __anext__(self) -> Any:
-        """Return the next item. If this is cancelled, an item in transit is saved for later."""
+        """Return the next item. On cancellation, an in-flight item is kept for the next read."""
         return await self._front_end.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:

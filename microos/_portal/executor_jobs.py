@@ -2,8 +2,9 @@
 
 Cancelling a task that awaits `asyncio.to_thread` or `run_in_executor` doesn't stop the thread, so
 any lease that the task holds must be kept until the thread finishes. asyncio has no public API for
-accessing such an executor job, but the callback that propagates cancellation holds a reference to
-it. That callback is removed once the future is cancelled, so jobs have to be recorded beforehand.
+accessing the underlying executor job, but the awaited future has a callback that propagates
+cancellation and holds a reference to the job. This callback is removed when the future is
+cancelled, so jobs must be recorded before cancellation.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ class ExecutorJobs:
     def watch(self, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
         """Await `running`, recording each job that it awaits directly.
 
-        This is needed because the node isn't notified when the application cancels the task, as
-        `asyncio.run` does on exit.
+        Jobs must be recorded as they are awaited, because the node receives no advance notice when
+        the application cancels the task, as `asyncio.run` does on exit.
         """
         step: Any = running.send
         value = None
@@ -56,10 +57,10 @@ class ExecutorJobs:
             self._add(getattr(task, "_fut_waiter", None))
 
     def after_abandoned(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once all abandoned executor jobs have finished. It may run in any thread.
+        """Call `callback`, in an arbitrary thread, once all abandoned executor jobs have finished.
 
-        A job is abandoned if the `await` on it was cancelled. Jobs that are still being awaited are
-        ignored, because they belong to background tasks and may never finish.
+        A job is abandoned if the future that wraps it was cancelled. Jobs that are still being
+        awaited are ignored, because they belong to background tasks and may never finish.
         """
         jobs = [job for waiter, job in self._jobs.items() if waiter.cancelled()]
 

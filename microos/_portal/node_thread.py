@@ -36,8 +36,8 @@ def check_system() -> None:
 class NodeThread:
     """A thread that runs its own trio event loop and keeps the node's context manager open.
 
-    It isn't a daemon thread: when the application exits, the process stays alive until the node has
-    shut down.
+    This is not a daemon thread, so when the application exits, the process keeps running until the
+    node has shut down.
     """
 
     def __init__(

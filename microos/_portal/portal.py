@@ -2,17 +2,17 @@
 
     application ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ application
 
-Waking the thread costs several times as much as running a request, so each wake-up drains the whole
-inbox, which amortizes that cost under load.
+Waking the node's thread costs several times as much as running a request. To amortize this cost
+under load, the thread drains the whole inbox each time it wakes up.
 
-The worker that is waiting on the pipe promotes another to take its place and then runs the first
-request itself (the leader/followers pattern). Compared with spawning a task per request, this
-halves the latency of a lone request, from 80 µs to 37 µs.
+When requests arrive, the worker task that is listening on the pipe promotes another worker to
+listener and then runs the first request itself (the leader/followers pattern). Compared with
+spawning a task per request, this halves the latency of a single request, from 80 µs to 37 µs.
 
-The portal doesn't limit the number of requests in flight. Each one belongs to a task or thread that
-is waiting for it, and some, such as watches, wait indefinitely, so a limit here could block the
-requests that would unblock them. Limits are instead enforced inside the node, where each request's
-deadline is known.
+The portal doesn't limit the number of requests in flight. Every request has an application task or
+thread waiting for its result. Some requests, such as watches, block indefinitely, so a limit here
+could cause a deadlock by holding back the very requests that would let them complete. Limits are
+instead enforced inside the node, where each request's deadline is known.
 
 Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 """
@@ -153,7 +153,8 @@ Item = PortalRequest | Callable[[], object]
 class Portal:
     """The entry point through which other threads submit work to the node's thread.
 
-    It must be created in the node's thread. Its worker tasks start when the first request arrives.
+    A portal must be created in the node's thread. Its worker tasks start when the first request
+    arrives.
 
     Args:
         spawn: Starts a background task in the node, or returns False if the node has stopped.
@@ -296,7 +297,7 @@ class Portal:
             self._hand_over(function)
 
     async def _work(self, item: Item | None) -> None:
-        """Run requests and functions. If the item is None, wait on the pipe for new ones."""
+        """Run requests and functions. If `item` is None, start by listening on the pipe."""
         while True:
             with trio.CancelScope() as scope:
                 while True:

@@ -37,10 +37,10 @@ class Adapter(Protocol):
 
         Args:
             is_handler: Whether the function counts toward the `rpc.threads` limit. Middleware must
-                not count, because it holds its thread while waiting for the handler.
-            has_streams: Whether to use the separate thread pool for streaming handlers. These run
-                for as long as the caller keeps the stream open, and could otherwise starve other
-                handlers.
+                be exempt, because it occupies a thread while waiting for the handler.
+            has_streams: Whether to use the separate thread pool for streaming handlers. Such
+                handlers run for as long as the caller keeps the stream open, and could otherwise
+                starve other handlers.
         """
 
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
@@ -238,7 +238,7 @@ class RunningBlock(Protocol):
         """Cancel the task that holds the context manager open in the node's thread."""
 
     def result(self) -> None:
-        """Re-raise the context manager's exception, if any. Only valid after it has exited."""
+        """Re-raise the context manager's exception, if any. Only call this after it has exited."""
 
 
 def attach_failure_note(block: RunningBlock, error: BaseException) -> None:

@@ -3,7 +3,8 @@
     with microos.blocking.open() as node:
         node.kv.bucket("carts").put("ann", ["book"])
 
-`def` handlers run in worker threads, so they use this front end in every kind of application.
+`def` handlers run in worker threads, so they always use this front end, even in asyncio and trio
+applications.
 """
 
 from __future__ import annotations
@@ -303,7 +304,7 @@ class BlockingFrontEnd(FrontEnd):
         """Return an async function that runs `function` in a worker thread.
 
         Raises:
-            TypeError: If it is an `async def` function.
+            TypeError: If `function` is an `async def` function.
         """
         if iscoroutinefunction(function):
             name = getattr(function, "__qualname__", repr(function))
@@ -323,7 +324,7 @@ class BlockingFrontEnd(FrontEnd):
 
 
 def _exit_if_forked(function: Callable[[], Any]) -> Any:
-    """Call a function. If it forks, exit the child on return so it doesn't idle in the pool."""
+    """Call a function. A child process that it forks exits instead of rejoining the thread pool."""
     parent = forks.process
     try:
         return function()

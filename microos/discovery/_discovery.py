@@ -1,7 +1,7 @@
 """Service discovery from the local member table, so lookups need no I/O and can't fail.
 
-Services are part of their node's member record. They disappear with the node and need no
-deregistration, which rules out the orphaned registrations that Consul users have reported
+A node's services are part of its member record, so they disappear with the node and don't have to
+be deregistered. This rules out the orphaned registrations that Consul users have reported
 (consul#1188, #9577). Readers on any thread share one immutable snapshot, which is replaced whenever
 membership changes.
 """
@@ -68,9 +68,9 @@ class Instance(msgspec.Struct, frozen=True):
     endpoints: tuple[str, ...]
     """The function names of the instance's RPC endpoints, excluding internal endpoints."""
     state: str
-    """The instance's state: `alive`, `suspect` or `unreachable`. Instances that aren't alive are
-    only called as a last resort. `unreachable` means that this node has lost contact with both the
-    instance and most other members (see `Discovery.is_stale`).
+    """The instance's state: `alive`, `suspect` or `unreachable`. Suspect and unreachable instances
+    are called only as a last resort. `unreachable` means that this node has lost contact with both
+    the instance and most other members (see `Discovery.is_stale`).
     """
     subscriptions: tuple[Subscription, ...] = ()
     """The instance's subscriptions to transient (non-durable) messages."""
@@ -135,8 +135,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     state: str
     """The other node's membership state: `alive`, `suspect`, `dead` or `left`."""
     time: float
-    """The Unix time of the last gossip message from the other node. If none has been received, this
-    is the time at which that node was discovered.
+    """The Unix time of the last gossip message from the other node. If no message has been received
+    yet, this is the time at which the other node was discovered.
     """
 
 
@@ -200,7 +200,8 @@ class Discovery(Handle):
     """Service discovery and registration, available as `node.discovery`.
 
     Don't instantiate this class. Lookups read a local catalog that gossip keeps up to date, so they
-    never do I/O and work without a quorum, but they may briefly lag behind other nodes.
+    require neither I/O nor a quorum. However, the catalog may briefly lag behind changes made on
+    other nodes.
 
     Example:
         >>> stock = microos.Service("stock", version="1.2")
@@ -250,9 +251,9 @@ class Discovery(Handle):
     ) -> None:
         """Register a service on this node, replacing any earlier announcement of the same name.
 
-        The services that you pass to `open` are announced automatically. Use this method for other
-        servers, such as your application's HTTP port. The announcement lasts until you withdraw it
-        or the node stops.
+        The services that you pass to `open` are announced automatically. Use this method to
+        register other servers, such as your application's HTTP port. The announcement lasts until
+        you withdraw it or the node stops.
 
         Args:
             service: The service name, 1 to 128 characters long.
@@ -409,7 +410,8 @@ class Discovery(Handle):
 
         Returns:
             A dict with the JSON Schemas `arguments` and `returns` and their shared `$defs`. If
-            instances announce different schemas, the first one in `instances` order is returned.
+            instances announce different schemas, the instance listed first by `instances` takes
+            precedence.
 
         Cost:
             Every call decodes the schema, which is at most `limits.SCHEMA_MAX` bytes.
@@ -426,8 +428,8 @@ class Discovery(Handle):
     def is_stale(self) -> bool:
         """Whether this node has lost contact with most members, so its catalog may be out of date.
 
-        In that case, instances on the missing members stay listed as `unreachable` for up to an
-        hour.
+        While the catalog is stale, instances hosted by the missing members remain listed as
+        `unreachable` for up to an hour.
         """
         return self._self_preservation.is_stale
 
@@ -472,8 +474,9 @@ class Discovery(Handle):
     def subscribe(self, service: str) -> InstanceChanges:
         """Subscribe to changes in a service's instances. Thread-safe.
 
-        Existing instances are reported first, as `created`, so applying every change reproduces
-        `instances`. If you read slowly, several changes to one instance are coalesced.
+        Existing instances are reported first, as `created` changes, so you can reconstruct the
+        result of `instances` by applying the changes in order. If you read slowly, several changes
+        to one instance are coalesced.
 
         Args:
             service: The service name.

@@ -34,8 +34,8 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     patterns: Annotated[tuple[_Pattern, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)]
     """The topic patterns that the subscription matches."""
     group: _Text = ""
-    """The consumer group. Each message is delivered to only one subscriber in the group. If this is
-    empty, the subscriber receives every message.
+    """The consumer group. Each message is delivered to only one subscriber in the group. If the
+    group name is empty, the subscriber receives every message.
     """
 
 

@@ -1,7 +1,8 @@
 """Self-preservation: keep dead members listed when this node may be the partitioned one.
 
 If more than half of the known members vanish within one suspicion timeout, a network failure is
-more likely than that many crashes, so their instances stay listed as `unreachable`:
+more likely than so many simultaneous crashes, so those members' instances remain listed as
+`unreachable`:
 
     missing    suspects, and members declared dead without proof within the longest timeout
     stale      more than half of the known members are missing
@@ -9,11 +10,12 @@ more likely than that many crashes, so their instances stay listed as `unreachab
 
 Missing members are also retained until every suspicion is resolved, because during a partition some
 members are declared dead before others are even suspected. Once half of the members are reachable
-again, the rest are retained for one more suspicion timeout, since they are likely to return soon as
-well. Each member is removed an hour after its death regardless, so that a lost zone doesn't stay
-listed forever (Netflix/eureka#941).
+again, those still missing are retained for one more suspicion timeout, since they are likely to
+return soon as well. In any case, a member is removed an hour after it was declared dead, so that a
+permanently lost zone isn't listed forever (Netflix/eureka#941).
 
-A refused connection proves that the process has exited, so such a member never counts as missing.
+A dead member that refused a connection never counts as missing, because a refused connection proves
+that its process has exited.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Circuit breakers, which stop calls to a failing instance and then probe for its recovery.
 
 There is one circuit per instance and endpoint. The load balancer (`_pick.py`) avoids an instance
-for about a second after a single failure, whereas a circuit takes repeated failures to open and
-stays open longer:
+for about a second after a single failure, whereas a circuit opens only after repeated failures and
+excludes the instance for longer:
 
         5 consecutive failures, or half of ≥ 20 calls in 10 s
      closed ───────────────────────────────────────────────────▶ open
@@ -12,8 +12,8 @@ stays open longer:
         └──────────────────────────────────────────────────── half-open
                                                                `probes` calls at a time
 
-The sliding window is approximated by two buckets, the current half and the previous one. A call's
-outcome is ignored if the circuit has changed state since the call was sent.
+The sliding window is approximated by two buckets, which cover the current and the previous
+half-window. A call's outcome is ignored if the circuit has changed state since the call was sent.
 
 Among n instances whose circuits are (c)losed, (o)pen or (h)alf-open, the candidates for a call are:
 
@@ -56,7 +56,7 @@ NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
 
 class CircuitState:
-    """The states of a circuit. These are plain strings because they are compared on every call."""
+    """The states of a circuit. Plain strings are used because every call compares them."""
 
     CLOSED = "closed"
     OPEN = "open"

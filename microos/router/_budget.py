@@ -1,13 +1,13 @@
 """Per-service retry budgets, which prevent retry storms.
 
-Retries help when a few calls fail, but multiply the load when most do. We therefore limit them to a
-fraction of the calls made in the last ten seconds, counted in one-second slots:
+Retries help when a few calls fail, but they multiply the load when most calls fail. We therefore
+limit retries to a fraction of the calls made in the last ten seconds, counted in one-second slots:
 
     slot    0    1    2    3    4    5    6    7    8    9
     calls  120  118  121  119  122  120  117  120  121  122      1200 calls
     used     1    0    0    2    0    1    0    0    3    0      7 of 10 + 0.1 × 1200
 
-The fixed reserve of 10 allows retries to low-traffic services.
+A fixed reserve of 10 retries ensures that calls to low-traffic services can still be retried.
 
 Source: Finagle, `RetryBudget.scala` (20% plus 10 per second); Beyer et al., "Site Reliability
 Engineering" (2016), ch. 21 (10%).

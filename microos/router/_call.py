@@ -7,10 +7,10 @@
                                                                    decode ─▶ result
 
 The deadline is computed up front from the call's `timeout` argument, falling back to the endpoint's
-default and then to the node's. Deadlines propagate: a call made inside a handler expires at least
-max(2 ms, 5%) before the handler's own deadline, which leaves the handler time to respond. No
-attempt or backoff extends past the deadline, and middleware is cancelled `MIDDLEWARE_GRACE` after
-it.
+default timeout and then to the node's default. Deadlines propagate: a call made inside a handler
+expires at least max(2 ms, 5%) before the handler's own deadline, which leaves the handler time to
+respond. No attempt or backoff extends past the deadline, and middleware is cancelled if it overruns
+the deadline by `MIDDLEWARE_GRACE` seconds.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class HandlerDeadline:
 
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
-        """The deadline on the node's clock. It is reset to `inf` when the handler returns, so that
-        background tasks spawned by the handler are no longer bound by it.
+        """The deadline, according to the node's clock. It is reset to `inf` when the handler
+        returns, so that it no longer applies to any background tasks that the handler spawned.
         """
 
 
@@ -300,8 +300,8 @@ class CallDispatcher:
     ) -> Any:
         """Send the request, and report its outcome to the balancer, circuit breaker and span.
 
-        For streaming calls, the instance isn't penalized for the duration of the stream or for a
-        failure that occurs after the first item.
+        For streaming calls, neither the stream's duration nor a failure after the first item counts
+        against the instance.
         """
         number, streams, span = call.attempt, call._streams, call.span
         if streams is not None:
@@ -436,7 +436,8 @@ def _record_failure(
 def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainError:
     """Return an `UncertainError` to replace an error raised by middleware.
 
-    The original error implies that the call was never executed, but a request was already sent.
+    The original error would imply that the call was never executed, which can't be guaranteed once
+    a request has been sent.
     """
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "

@@ -3,12 +3,12 @@
     with node.router.select("billing") as instance:
         requests.get(f"{instance.url}/invoices", timeout=5)
 
-The block's duration and any exception are recorded as if it were a call, so circuit breakers,
-suspicion and least-load balancing all apply. Since the callee sends no load report, the block's
-duration is used as its service time.
+The `with` block is recorded like an RPC call, including its duration and any exception, so circuit
+breakers, suspicion and least-load balancing all apply. Since the callee sends no load report, the
+block's duration is used as the service time.
 
-Applications in other threads use this object directly rather than through a proxy, so the object is
-responsible for forwarding the outcome to the node's thread.
+Applications in other threads use a `SelectedInstance` directly rather than through a proxy, so the
+object itself is responsible for forwarding the outcome to the node's thread.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ class SelectedInstance:
         Args:
             error: A description of the failure, such as `"status 503"`.
             upstream: Pass True if the instance reported that one of its dependencies failed, as
-                with HTTP 502. The router then avoids it briefly but leaves its circuit closed.
-                Defaults to False.
+                with HTTP 502. The router then avoids the instance briefly but doesn't open its
+                circuit. Defaults to False.
         """
         self._error, self._is_upstream = error, upstream
 

@@ -2,15 +2,15 @@
 
     handler's error ─▶ capture ─▶ `ErrorSubclass` ─▶ built-in error ─▶ restore ─▶ original class
 
-The callee sends the names of the class and its bases, and encodes each attribute. The caller looks
-those names up among the subclasses of `MicroosError` that already exist in its process, so a peer
-can never make it import a module or instantiate an unrelated class. The error is rebuilt without
-calling `__init__`, whose signature is unknown.
+The callee sends the names of the exception class and its base classes, along with the encoded
+attributes. The caller looks those names up among the subclasses of `MicroosError` that already
+exist in its process, so a peer can never cause the caller to import a module or instantiate an
+unrelated class. The error is rebuilt without calling `__init__`, whose signature is unknown.
 
 `capture` and `restore` run application code, such as validators, so they must be called in the
-application's thread. If a node hasn't imported the class, it raises the closest available base
-class and attaches the serialized original. Should that error propagate, the next caller up the
-chain can still restore the original class.
+application's thread. If a node hasn't imported the class, it raises the nearest available base
+class, with the serialized original error attached. If this substitute propagates out of a handler,
+the upstream caller can still restore the original class.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ def _demotion_reasons(
 ) -> list[str]:
     """Return the reasons for deprioritizing an instance, most severe first.
 
-    The list contains one entry per possible reason, with an empty string where it doesn't apply.
+    The list contains one entry per possible reason. Reasons that don't apply are represented by
+    empty strings.
     """
     view = endpoint.view
     circuit = (

@@ -7,8 +7,9 @@ Only idempotent calls are hedged. Each hedge counts as an attempt and is charged
 budget, so a service that has slowed down receives at most about 10% extra load. The first response
 wins. If one request fails while another is in flight, the remaining request determines the outcome.
 
-A request is also hedged as soon as gossip declares its instance dead. The original stays in flight,
-because the instance may only be busy and could still be the first or only one to respond.
+A request is also hedged as soon as gossip declares the target instance dead. The original request
+isn't cancelled, because the instance may merely be busy and could still deliver the first, or only,
+response.
 
 Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
 """

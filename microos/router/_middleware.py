@@ -10,8 +10,9 @@
         call ──▶ first ──▶ second ──▶ innermost
      result ◀──       ◀──        ◀──
 
-Middleware may change the metadata before proceeding, return a result without proceeding, raise, or
-proceed several times. It must pass on the same call object that it was given.
+Middleware may change the metadata before proceeding, return a result without proceeding, raise an
+exception, or proceed several times. It must call `proceed` with the same call object that it
+received.
 
 | kind | runs | `call.instance` |
 |---|---|---|
@@ -19,8 +20,9 @@ proceed several times. It must pass on the same call object that it was given.
 | `attempt` | once per attempt | the instance being called |
 | `handler` | once per incoming call, at the callee | |
 
-Middleware runs as all three kinds unless it is restricted, as with `@middleware("attempt")`. When
-there is none, `compose` returns the innermost function itself, so there is no overhead.
+A middleware function runs at all three stages unless it is restricted with a decorator such as
+`@middleware("attempt")`. If no middleware is configured, `compose` returns the innermost function
+unwrapped, so there is no overhead.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -160,8 +162,9 @@ CallMiddleware = Callable[[OutgoingCall, Proceed], Awaitable[Any]]
 def middleware(*kinds: str) -> Callable[[F], F]:
     """Return a decorator that restricts where a middleware function runs.
 
-    Middleware is a function of `(call, proceed)` that you pass to `open(middleware=[...])`. Without
-    this decorator it runs as all three kinds.
+    A middleware function has the signature `(call, proceed)` and is registered with
+    `open(middleware=[...])`. Without this decorator, the function runs at all three of the stages
+    listed below.
 
     Args:
         kinds: One or more of `"call"` (at the caller, once around all retries), `"attempt"` (at the
@@ -200,7 +203,7 @@ def compose(
     """Wrap a function in a chain of middleware, which is useful for testing middleware.
 
     Args:
-        middlewares: Async functions of `(call, proceed)`, outermost first.
+        middlewares: Async functions with the signature `(call, proceed)`, outermost first.
         innermost: The async function that receives the call at the end of the chain.
 
     Returns:

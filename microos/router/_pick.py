@@ -1,7 +1,8 @@
 """Load balancing: pick an instance by least load, round-robin, at random or by key.
 
-Every response carries a `LoadReport`. The caller scores each instance from these reports, its own
-calls in flight and the number of callers, and picks the lowest score. Picking sends no messages.
+Every response carries a `LoadReport`. The caller computes a score for each instance from these
+reports, the number of calls that it has in flight, and the number of callers. It then picks the
+instance with the lowest score, without sending any messages.
 
     score = S · (1 + max(0, Q − cap + 1) / cap)² · penalty · (1 + 0.05·U(0, 1))
 
@@ -10,22 +11,24 @@ calls in flight and the number of callers, and picks the lowest score. Picking s
                    of callers, because the others are sending concurrently
     S   slowness:  service time / the endpoint's mean service time; decays to 1 within seconds
 
-Slowness is a ratio so that calls of different cost are comparable. It decays because a slow
-instance would otherwise be starved of calls and its recovery would go unnoticed. Squaring the queue
-term keeps callers from herding onto the fastest instance.
+Slowness is a ratio so that calls of different cost are comparable. The ratio decays over time
+because a slow instance would otherwise be starved of calls and its recovery would go unnoticed.
+Squaring the queue term keeps callers from herding onto the fastest instance.
 
-An instance becomes *suspect* when a call to it fails or takes much longer than its queue length
-predicts, for a period that doubles with each failure. Suspect instances are only picked when no
-other candidate is left, and instances on nodes suspected by gossip are picked last of all.
+An instance becomes *suspect* when a call fails or takes much longer than the instance's queue
+length predicts. The suspicion period doubles with each consecutive failure. Suspect instances are
+picked only when no other candidate is left, and instances whose nodes are suspected by gossip are
+the last resort.
 
 With one or two instances, or before any service time is known, we pick the instance with the fewest
-calls in flight. With more than 32 candidates, only the 16 with the newest reports and 2 random ones
-are scored. With more than 256 instances, each caller uses its own subset of 64.
+calls in flight. With more than 32 candidates, we score a shortlist: the 16 candidates with the most
+recent load reports, plus 2 chosen at random. With more than 256 instances, each caller uses its own
+subset of 64.
 
 Source: Suresh et al., "C3" (NSDI 2015), for the queue exponent; Wydrowski et al., "Load is not what
 you should balance: Introducing Prequal" (NSDI 2024), for load reports; Ousterhout et al., "Sparrow"
-(SOSP 2013) and Mitzenmacher, "The power of two choices" (2001), for the harm of ranking by stale
-load.
+(SOSP 2013) and Mitzenmacher, "The power of two choices" (2001), for the drawbacks of ranking by
+stale load information.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ from microos.rpc.messages import LoadReport
 CANDIDATES_MAX = 32
 SHORTLIST_RECENT = 16
 SHORTLIST_RANDOM = 2
-"""With more than `CANDIDATES_MAX` candidates, score only a shortlist of this many instances with
-recent load reports and this many random ones.
+"""The shortlist that is scored when there are more than `CANDIDATES_MAX` candidates consists of
+`SHORTLIST_RECENT` instances with recent load reports and `SHORTLIST_RANDOM` random instances.
 """
 
 SUBSET_THRESHOLD = 256
@@ -75,12 +78,12 @@ DRAINING = 1
 """The bit in `LoadReport.flags` that means the callee is rejecting new calls."""
 
 DRAIN_WAIT = 10.0
-"""Seconds for which a draining instance is avoided. Most finish shutting down before then."""
+"""Seconds for which a draining instance is avoided. Most shutdowns complete within this time."""
 
 IN_FLIGHT_RATIO = 1.25
 IN_FLIGHT_MIN = 16
-"""Keyed calls spill over to another instance once the number of calls in flight exceeds both 16 and
-1.25 × the mean across instances.
+"""Keyed calls spill over to another instance once the number of in-flight calls to the preferred
+instance exceeds both this minimum and 1.25 × the mean across all instances.
 """
 
 CAP_MAX = 1 << 16
@@ -404,8 +407,9 @@ class LoadBalancer:
         """Return the candidate that a key hashes to, so that equal keys reach the same instance.
 
         This is rendezvous hashing (the largest xxh64 of key and node ID wins), so when an instance
-        joins or leaves, only that instance's keys are remapped. If we have many more calls in
-        flight to one instance than to the others, the call spills over to the next-ranked instance.
+        joins or leaves, only that instance's keys are remapped. If the winning instance has far
+        more calls in flight from this node than the other instances do, the call spills over to the
+        next-ranked instance.
 
         Source: Mirrokni et al., "Consistent hashing with bounded loads" (SODA 2018).
 
@@ -420,8 +424,8 @@ class LoadBalancer:
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
         """Return the candidates that aren't suspect.
 
-        If there are none, fall back to those that gossip considers alive, and then to all
-        candidates.
+        If every candidate is suspect, fall back to the candidates that gossip considers alive or,
+        failing that, to all candidates.
         """
         alive = [c for c in candidates if not c.is_gossip_suspect]
         return [c for c in alive if not self.is_suspect(c, now)] or alive or candidates

@@ -63,7 +63,7 @@ class Random(msgspec.Struct, frozen=True):
 class Retry(msgspec.Struct, frozen=True):
     """A retry policy, which limits how many times a failed call is retried.
 
-    A call is only retried when that is safe, because either its handler never started or the
+    A call is retried only when it is safe to do so: either the handler never started, or the
     endpoint is idempotent. Retries use exponential backoff with jitter and stop at the call's
     deadline. Hedged requests count as retries.
 
@@ -91,10 +91,11 @@ class Retry(msgspec.Struct, frozen=True):
 class Breaker(msgspec.Struct, frozen=True):
     """A circuit breaker policy, which stops calls to an instance that keeps failing.
 
-    Each endpoint on each instance has its own circuit. It opens after `consecutive` failures in a
-    row, or when the failure rate reaches `failure_ratio`. After `cooldown` it becomes half-open and
-    admits probes; three successes close it again, and traffic then ramps up over 10 seconds.
-    Timeouts, lost connections and unavailability count as failures, but handler exceptions don't.
+    Each endpoint on each instance has its own circuit. The circuit opens after `consecutive`
+    failures in a row, or when the failure rate reaches `failure_ratio`. After `cooldown` seconds,
+    the circuit becomes half-open and admits probe calls. Three successful probes close it again,
+    and traffic then ramps up over 10 seconds. Timeouts, lost connections and unavailability count
+    as failures, but handler exceptions don't.
 
     Raises:
         ValueError: If a value is out of range.
@@ -111,8 +112,9 @@ class Breaker(msgspec.Struct, frozen=True):
     """The length of the sliding window in seconds, up to 3600. Defaults to 10."""
 
     cooldown: float = 1.0
-    """Seconds that the circuit initially stays open. Defaults to 1. The time doubles after each
-    failed probe and has ±50% jitter. Both the initial and the doubled time are limited to 30.
+    """Seconds that the circuit initially stays open. Defaults to 1. The cooldown doubles after each
+    failed probe and is subject to ±50% jitter. Both the initial and the doubled cooldown are
+    limited to 30 seconds.
     """
 
     minimum: int = 20
@@ -128,8 +130,8 @@ class Breaker(msgspec.Struct, frozen=True):
 
     eject_max: float = 0.5
     """The largest fraction of instances that may be ejected while others are healthy, from 0 to 1.
-    If more circuits than this are open, the ejected instances receive traffic again so that the
-    healthy ones aren't overloaded (Envoy's panic mode). Defaults to 0.5.
+    If a larger fraction of the circuits is open, the ejected instances receive traffic again so
+    that the healthy ones aren't overloaded (Envoy's panic mode). Defaults to 0.5.
     """
 
     def __post_init__(self) -> None:
@@ -165,12 +167,12 @@ class Policy(msgspec.Struct, frozen=True):
     pick: LeastLoad | RoundRobin | Random = LeastLoad()
     """The load balancing strategy. Defaults to `LeastLoad()`."""
     retry: Retry | None = Retry()
-    """The retry policy, or None to disable retries. Even then, a call rejected by a draining
-    instance is resent to another instance. Defaults to `Retry()`.
+    """The retry policy, or None to disable retries. Even with retries disabled, a call rejected by
+    a draining instance is resent to another instance. Defaults to `Retry()`.
     """
     breaker: Breaker | None = Breaker()
-    """The circuit breaker policy, or None to disable it, in which case a failing instance is only
-    avoided for about a second. Defaults to `Breaker()`.
+    """The circuit breaker policy, or None to disable circuit breaking, in which case a failing
+    instance is avoided for only about a second. Defaults to `Breaker()`.
     """
 
     def __post_init__(self) -> None:

@@ -1,13 +1,14 @@
 """Shared outlier detection, so that not every caller has to discover a failing instance itself.
 
 When two consecutive calls to an instance fail, the caller gossips a failure report to all nodes
-(`_cluster/membership/health.py`). While at least two other nodes are reporting an instance, a
-caller only uses it as a last resort. A single report has no effect, because the reporter's own
-network may be at fault.
+(`_cluster/membership/health.py`). While at least two other nodes report an instance as failing, a
+caller uses that instance only as a last resort. A single report has no effect, because the
+reporter's own network may be at fault.
 
 The reporting nodes keep probing the instance, as they do with any suspect instance (`_pick.py`),
-and withdraw their reports once a call succeeds. Other nodes neither probe nor report it, so the
-cost doesn't grow with the cluster size. Reports only generate gossip traffic when they change.
+and withdraw their reports once a call succeeds. The remaining nodes neither probe nor report the
+instance, so the cost doesn't grow with the cluster size. Gossip traffic is generated only when a
+report changes.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ REPORTERS_MIN = 2
 """The number of nodes that must report an instance as failing before other nodes avoid it."""
 
 REPORT_TTL = 50.0
-"""A report expires this many seconds after the last failure. This is longer than an instance can
-remain suspect between probes, so the report doesn't lapse while the instance keeps failing.
+"""A report expires this many seconds after the last failure. The TTL exceeds the longest suspicion
+period between probes, so the report doesn't lapse while the instance keeps failing.
 """
 
 ANNOUNCE_INTERVAL = 10.0
@@ -33,8 +34,9 @@ ANNOUNCE_INTERVAL = 10.0
 
 DELAY_PER_NODE = 0.02
 DELAY_MAX = 1.0
-"""The first report is delayed by a random time of up to 0.02 s per node. If an instance is failing
-for every caller, the first few reports then suppress the rest.
+"""A node delays its first failure report by a random interval of up to `DELAY_PER_NODE` seconds per
+cluster member, capped at `DELAY_MAX`. If an instance is failing for every caller, this jitter
+allows the first few reports to suppress the rest.
 """
 
 

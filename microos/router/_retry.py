@@ -7,17 +7,19 @@
 | partly | `RemoteError` with a transient root cause | only if the endpoint is idempotent |
 | yes, or rejected | all others | never |
 
-An instance *declines* a call if it is draining or lacks the endpoint. Like gRPC's transparent
-retries, the call then moves to another instance immediately, at most once per instance and without
-counting as a retry. All other retries are limited by the attempt count, the service's retry budget
-and the deadline. To avoid retry amplification, we don't retry a failure that a nested call already
-retried.
+An instance *declines* a call if the instance is draining or doesn't serve the endpoint. As with
+gRPC's transparent retries, a declined call is immediately resent to another instance. This happens
+at most once per instance and doesn't count as a retry. All other retries are limited by the attempt
+count, the service's retry budget and the deadline. To avoid retry amplification, we don't retry a
+call if its failure was caused by a nested call that has already been retried.
 
 The first retry is immediate if there is an untried instance. Later retries wait for a random time
-between 0 and min(1 s, 25 ms·2ⁿ), but at least the callee's `retry_after`.
+between 0 and min(1 s, 25 ms·2ⁿ), but never less than the `retry_after` delay that the callee
+requested.
 
-`UnavailableError` guarantees that no handler started, so a call only raises it if that is true of
-every attempt. Otherwise the call raises an earlier attempt's `RemoteError`, or an `UncertainError`.
+`UnavailableError` guarantees that no handler started, so a call raises this error only if none of
+its attempts can have started a handler. Otherwise the call raises an earlier attempt's
+`RemoteError`, or an `UncertainError`.
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al., "Site
 Reliability Engineering" (2016), ch. 22, retries.
@@ -56,8 +58,8 @@ class RetryState:
         self._idempotent = idempotent
         self._deadline = deadline
         self.nodes: dict[str, bool] = {}
-        """Maps each node tried so far to whether it responded, even with an error. Untried nodes
-        are preferred, followed by those that responded.
+        """Maps each node tried so far to whether it responded. An error counts as a response.
+        Untried nodes are preferred, followed by those that responded.
         """
         self.declined: dict[str, None] = {}
         """Nodes that are draining or lack the endpoint, and so won't be tried again."""
@@ -174,8 +176,8 @@ def has_declined(error: MicroosError) -> bool:
 def lacks_endpoint(error: MicroosError) -> bool:
     """Return whether the instance rejected the call because it doesn't serve the endpoint.
 
-    A handler may raise the same error, but errors from handlers carry a load report, which
-    distinguishes the two cases.
+    A handler can also raise an `unknown_endpoint` error. The two cases can be told apart because an
+    error raised by a handler carries a load report.
     """
     return (
         isinstance(error, RejectedError)
@@ -185,6 +187,6 @@ def lacks_endpoint(error: MicroosError) -> bool:
 
 
 def _retry_after(error: MicroosError) -> float:
-    """Return the retry delay requested by the callee, in seconds. If negative, don't retry."""
+    """Return the retry delay requested by the callee, in seconds. Negative means "don't retry"."""
     value = error.facts.get("retry_after", 0.0)
     return float(value) if isinstance(value, int | float) else 0.0

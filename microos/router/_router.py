@@ -1,8 +1,8 @@
 """`node.router`, which routes calls and exposes routing policies and statistics.
 
 There is no proxy or control plane. Each caller balances load using its own measurements and the
-load reports that instances attach to their responses. That state is local, so routing doesn't
-depend on any other node.
+load reports that instances attach to their responses. All routing state is held locally, so routing
+decisions don't depend on any other node.
 
 Policies apply to endpoint patterns, and the most specific pattern wins:
 
@@ -39,9 +39,9 @@ from microos.router._view import EndpointView, ServiceView
 class Router(Handle):
     """The node's client-side load balancer, available as `node.router`.
 
-    Don't instantiate this class. The router picks an instance for every call, retries failures
-    where that is safe, and maintains the circuit breakers. Its policies and statistics are local to
-    this node.
+    Don't instantiate this class. The router picks an instance for every call, retries failed calls
+    when it is safe to do so, and maintains the circuit breakers. Its policies and statistics are
+    local to this node.
 
     Example:
         >>> from microos.router import Policy, Retry
@@ -137,11 +137,12 @@ class Router(Handle):
             contract: The endpoint's name, encoding and defaults.
             arguments: The handler's positional arguments.
             timeout: Seconds allowed for all attempts combined, or `inf` for no limit. Defaults to
-                the contract's timeout and then the node's. Inside a handler, it is capped by the
-                handler's deadline.
-            key: An affinity key. Calls with equal keys go to the same instance while it is usable.
+                the contract's timeout and then to the node's default. Inside a handler, the timeout
+                is capped by the handler's deadline.
+            key: An affinity key. Calls with equal keys are routed to the same instance for as long
+                as that instance is usable.
             only: Restricts which instances may be called.
-            streams: The call's streams. The call only returns once they have ended.
+            streams: The call's streams. The call doesn't return until they have ended.
 
         Raises:
             NoMemberError: If no instance is available (`unknown_service` or `none_usable`).
@@ -160,14 +161,14 @@ class Router(Handle):
     ) -> SelectedInstance:
         """Choose an instance for a request that you send yourself, for example over HTTP.
 
-        Use the result as a context manager around the request. The block's duration and any
-        exception feed into load balancing and circuit breaking just as a call's do, under the
-        policy for `SERVICE.*`.
+        Use the result as a context manager around the request. As with an RPC call, the router uses
+        the block's duration and any exception for load balancing and circuit breaking. The routing
+        policy for `SERVICE.*` applies.
 
         Args:
             service: The service name.
-            key: An optional affinity key. Requests with the same key go to the same instance while
-                it is usable.
+            key: An optional affinity key. Requests with the same key are routed to the same
+                instance for as long as that instance is usable.
             after: To retry a request, pass the `SelectedInstance` that failed. A different instance
                 is chosen if one is available, and the retry is charged to the service's retry
                 budget.

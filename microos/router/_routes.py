@@ -2,19 +2,20 @@
 
     await node.routes.split("orders", {"1.9": 0.1})
 
-`{"region=eu": 0.1}` splits by label instead, and the name `orders@tenant=acme` applies only to
-calls with that metadata. All splits are stored in one config document, which every node watches,
-and `router/_split.py` applies them to each call.
+`{"region=eu": 0.1}` splits traffic by label instead of by version, and a split named
+`orders@tenant=acme` applies only to calls with the metadata `tenant=acme`. All splits are stored in
+a single config document, which every node watches. `router/_split.py` applies the splits to each
+call.
 
 A failing canary is rolled back automatically. While a split exists, one node polls the others every
 second for their recent call and error counts, and sets a version's share to 0 if
 
-- both it and the other versions have received at least 20 calls,
-- its error rate is at least 5 percentage points above theirs, and
+- that version has received at least 20 calls, as have the other versions combined,
+- its error rate is at least 5 percentage points higher than that of the other versions, and
 - the difference exceeds 3 standard errors (a two-proportion z-test).
 
-This analysis runs on the live member with the lowest node ID, so another member takes over
-automatically if that one dies.
+This analysis runs on the live member with the lowest node ID, so if that member fails, another
+takes over automatically.
 """
 
 from __future__ import annotations
@@ -73,8 +74,8 @@ class CanaryRolledBack(msgspec.Struct, frozen=True):
 class Routes(Handle):
     """Cluster-wide traffic splits for canary releases, available as `node.routes`.
 
-    Don't instantiate this class. If a version that has a share of the traffic fails significantly
-    more often than the others, its share is automatically set to 0.
+    Don't instantiate this class. If a version named in a split has a significantly higher error
+    rate than the other versions, its share of the traffic is automatically set to 0.
 
     Example:
         >>> await node.routes.split("orders", {"1.9": 0.1})

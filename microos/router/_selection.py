@@ -31,7 +31,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """The selector to use if no matching instance is usable, or None to fail the call."""
     keeps_retries: bool = False
     """Whether to keep retrying the matching instances after all of them have been tried, instead of
-    switching to the fallback.
+    falling back to other instances.
     """
 
     def __post_init__(self) -> None:

@@ -7,14 +7,15 @@
 When several splits or shares apply to the same call:
 
 - The matching split with the most conditions (after the `@`) wins, and ties are broken by name.
-- If an instance matches several shares, the lowest applies, so a share of 0 always excludes it.
+- If an instance matches several shares, the lowest applies, so a share of 0 always takes
+  precedence.
 - Instances that match no share receive the remaining traffic.
-- If no chosen instance is usable, the call falls back to any other instance, and those with a share
-  of 0 are tried last.
+- If no chosen instance is usable, the call falls back to the remaining instances. Instances with a
+  share of 0 are tried last.
 
-Keyed calls are assigned by a hash of the service and key, so a key maps to the same instances on
-every node and across restarts, and a key assigned to a version stays on it as that version's share
-grows. Calls without a key are assigned at random.
+Calls with an affinity key are assigned by hashing the service name and the key, so the assignment
+is the same on every node and across restarts. Increasing a version's share doesn't move any keys
+away from that version. Calls without a key are assigned at random.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@
          └─ RoutedAttempt one request to one instance
 
 An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
-were ordinary middleware, it would miss timeouts imposed by outer middleware (moleculer#1202).
+were implemented as ordinary middleware, it wouldn't see timeouts imposed by outer middleware
+(moleculer#1202).
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ OVERLOAD_WEIGHT = 0.5
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
-"""A request is hedged after 0.1 s + 4 × the mean latency, or after half its timeout if that comes
-first. The delay is always at least twice the mean latency.
+"""The latency multiplier in the hedging delay. A request is hedged after 0.1 s + 4 × the mean
+latency or after half its timeout, whichever comes first, but never before twice the mean latency
+has elapsed.
 """
 
 WARNING_SHARE = 0.5
@@ -185,9 +187,10 @@ def _locality_preference(
 ) -> LocalityPreference | None:
     """Determine which instances are local to a zone, and how much traffic should stay there.
 
-    Calls only leave the region if it has no usable instance. Within the region, all calls stay in
-    the zone as long as the zone has at least as large a share of the instances as it has of the
-    callers. Otherwise, the excess traffic spills over to other zones.
+    Calls are routed to another region only if the local region has no usable instance. Within the
+    region, all calls stay in the caller's zone as long as that zone's share of the instances is at
+    least as large as its share of the callers. Otherwise, the excess traffic spills over to other
+    zones.
 
     Source: Envoy, zone-aware routing.
     """
@@ -273,8 +276,9 @@ class EndpointView:
     def _find_candidates(self) -> tuple[Candidate, ...]:
         """Return the instances that may serve the endpoint.
 
-        Normally these are the instances that announce it. If none does, the endpoint may be
-        internal, so we try every instance that hasn't already rejected it as unknown.
+        Normally these are the instances that announce the endpoint. If no instance announces it,
+        the endpoint may be internal, so the candidates are all instances that haven't already
+        responded with `unknown_endpoint`.
         """
         service, instances = self.view.balancer.candidates, self.view.instances
         eligible = [c for c in service if c.node_id not in self._unimplemented]
@@ -344,7 +348,8 @@ class EndpointView:
         """Return the instance for the next attempt, or None if all have declined the call.
 
         Args:
-            key: An affinity key, which maps to the same instance while that is usable.
+            key: An affinity key, which maps to the same instance for as long as that instance is
+                usable.
             only: Restricts which instances may be chosen.
             tried: Maps the nodes already tried to whether they responded. Untried nodes are
                 preferred, followed by those that responded.

@@ -5,9 +5,10 @@
                     3. the only `blocking.lazy` node, which is opened on demand
                     4. RuntimeError
 
-A context variable isn't enough by itself, because ASGI servers run the lifespan and requests as
-sibling tasks, so a request may not see a value set during the lifespan (Kludex/uvicorn#1151).
-`nodes` therefore keeps a process-wide registry of open nodes, which only `current_node` reads.
+A context variable isn't enough by itself, because ASGI servers run the lifespan handler and the
+request handlers as sibling tasks, so a request may not see a value that the lifespan handler has
+set (Kludex/uvicorn#1151). `nodes` therefore keeps a process-wide registry of open nodes, which only
+`current_node` reads.
 """
 
 import os
@@ -47,7 +48,7 @@ class Call(msgspec.Struct, frozen=True):
 
     caller: str
     """The name of the calling service, or an empty string if the caller isn't a service. The name
-    is taken from the connection, so it can't be overridden through metadata.
+    is derived from the connection, so it can't be overridden through metadata.
     """
 
     deadline: float
@@ -63,7 +64,7 @@ class Call(msgspec.Struct, frozen=True):
     """The endpoint name, as `service.function`."""
 
     reply_metadata: dict[str, str] = {}
-    """Metadata to send back with the response. Entries you add are visible to caller middleware."""
+    """Metadata to send back with the response, where the caller's middleware can read it."""
 
     identity: Identity | None = None
     """The account on whose behalf the call is made, or None if the call carries no valid token."""
@@ -130,9 +131,9 @@ class call_context(HandlerDeadline):
     """Sets the current node and call, so that the call's deadline propagates to nested calls.
 
     The context variables are set on construction and restored when the block exits. Exiting also
-    invalidates the call and its identity, so that tasks the handler left running can no longer use
-    them. This is a class rather than a generator-based context manager because it wraps every
-    handler and must be fast.
+    invalidates the call and its identity, so that neither can be used by background tasks that
+    outlive the handler. This context manager wraps every handler invocation, so for speed it is
+    implemented as a class rather than as a generator.
     """
 
     __slots__ = ("_acting", "_call_token", "_deadline_token", "_node_token", "_user_token", "call")

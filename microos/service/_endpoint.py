@@ -5,9 +5,9 @@
     caller   encode(arguments) ──bytes──▶ arguments(body) ──▶ handler    callee
              decode(body)      ◀──bytes── result(value)   ◀──
 
-The caller passes an endpoint to the router as its `EndpointContract`. The callee validates both the
-arguments, before the handler runs, and the result, before it is sent. All four steps run
-application code, so they must run in the application's thread.
+The caller passes an endpoint to the router as its `EndpointContract`. The callee validates the
+arguments before running the handler, and validates the result before sending it. All four steps in
+the diagram invoke application code, so they must run in the application's thread.
 """
 
 from __future__ import annotations
@@ -346,7 +346,7 @@ class Endpoint(TypedContract):
 class JsonContract(msgspec.Struct, frozen=True):
     """An immutable `EndpointContract` that sends and receives JSON, including stream items.
 
-    It needs no type information, because the callee does the validation.
+    The contract needs no type information, because all validation is performed by the callee.
     """
 
     name: str

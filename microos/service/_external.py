@@ -17,7 +17,7 @@ def parse_address(service: str, url: str) -> Address:
     """Return the host and port of a URL.
 
     Raises:
-        ValueError: If it isn't an HTTP or HTTPS URL.
+        ValueError: If `url` isn't an HTTP or HTTPS URL.
     """
     try:
         parts = urlsplit(url)

@@ -2,15 +2,16 @@
 
 `RateLimiter` admits `rate` calls per second, in bursts of up to `burst`. It is a leaky bucket that
 stores a single number, the theoretical arrival time of the next call. A shared rate limit is
-divided evenly among the instances, so it needs no coordination and is enforced regardless of how
-callers are distributed, although the full rate is only reached if each instance receives enough
-calls. When a node is declared dead, its share stays reserved for a minute, because the node may
-merely be partitioned and still be serving callers on its side of the partition.
+divided evenly among the instances, so enforcing it requires no coordination and doesn't depend on
+how callers are distributed. However, the full rate is reached only if every instance receives
+enough calls to use its share. When a node is declared dead, its share stays reserved for a minute,
+because the node may merely be partitioned and still be serving callers on its side of the
+partition.
 
-`ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that the calls it
-admits finish before their deadlines. The limit drops by 10% when most calls use more than half
-their time budget, and grows by one for each round of calls that finish in time. A few callers with
-overly short timeouts aren't enough to lower the limit.
+`ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that admitted calls
+finish before their deadlines. The limit drops by 10% when most calls use more than half their time
+budget. It grows by one each time a full window of calls (as many as the current limit) finishes in
+time. A few callers with overly short timeouts aren't enough to lower the limit.
 
 Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA); Jacobson, "Congestion
 avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decrease.
@@ -68,8 +69,8 @@ class RateLimiter:
     """Enforces the rate limit of one endpoint.
 
     Args:
-        instances: Returns the number of instances that share the rate limit. It is invoked for
-            every incoming call.
+        instances: Returns the number of instances that share the rate limit. This function is
+            invoked for every incoming call.
     """
 
     def __init__(

@@ -7,7 +7,7 @@
     receipt = await node.call(charge, "o-1", "4711", 995)
     receipt = await charge("o-1", "4711", 995)  # Uses current_node().
 
-The short form only declares the result type, so type checkers accept any arguments:
+The short form declares only the result type, so type checkers accept any arguments:
 
     charge = microos.remote("payments.charge", returns=Receipt)
     tail = microos.remote("logs.tail", yields=Line)
@@ -161,9 +161,9 @@ def remote(
 ) -> Any:
     """Declare a client stub for an endpoint, so that you can call it without importing its handler.
 
-    Use this as a decorator on a function whose annotations describe the endpoint; the body never
-    runs. Alternatively, pass `returns` or `yields` to declare only the result type, in which case
-    type checkers accept any arguments.
+    Apply this decorator to a function whose annotations describe the endpoint. The function's body
+    is never executed. Alternatively, pass `returns` or `yields` to declare only the result type, in
+    which case type checkers accept any arguments.
 
     Args:
         name: The endpoint name, as `"service.function"`.

@@ -14,8 +14,8 @@
     @payments.leader_task
     async def settle() -> None: ...
 
-The decorators return the function itself, so tests can call it directly. Its `Endpoint`, such as
-`payments.charge`, is stored in a function attribute.
+Each decorator returns the original function, so tests can call it directly. An RPC handler's
+`Endpoint`, such as `payments.charge`, is stored as an attribute of the function.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ class _SubscriberEndpoint(Endpoint):
 class Service:
     """A named group of RPC endpoints, message handlers, health checks and leader tasks.
 
-    Declare handlers with the service's decorators, then pass the service to `open` to serve it.
-    Every node that serves it becomes an instance of the service.
+    Declare handlers with the service's decorators, then pass the service to `open`. Every node that
+    is opened with the service hosts one instance of it.
 
     Args:
         name: The service name, 1 to 128 characters long. The same limit applies to each full
@@ -93,7 +93,8 @@ class Service:
         version: The version to announce. Defaults to `"0"`. Calls are balanced across all versions,
             unless the caller requests a specific version or you split the traffic with
             `node.routes`.
-        labels: Optional string key-value pairs to announce, which callers can select by.
+        labels: Optional string key-value pairs to announce, which callers can use to select
+            instances.
         adaptive_limit: Whether to shed load when queueing would make calls miss their deadlines.
             Shed calls are retried on other instances. Don't enable this if handlers usually need
             more than half their timeout. Defaults to False.
@@ -116,8 +117,8 @@ class Service:
     """Whether this is one of microos's internal services."""
 
     _passes_errors_through = False
-    """Whether microos errors raised by handlers reach the caller unchanged. This is only safe for
-    internal services whose handlers never raise `UnavailableError` after a side effect.
+    """Whether microos errors raised by handlers reach the caller unchanged. This is safe only for
+    internal services whose handlers never raise `UnavailableError` after causing a side effect.
     """
 
     def __init__(
@@ -169,15 +170,15 @@ class Service:
         """Declare an HTTP service that doesn't use microos, so that every node can discover it.
 
         While a node is open with this service, `node.discovery.instances(name)` includes an
-        instance with its address and a `url` label. If several nodes declare it, each announces an
-        instance.
+        instance with the external server's address and a `url` label. If several nodes declare the
+        same service, each node announces its own instance.
 
         Args:
             name: The service name.
             url: The base URL, such as `"http://10.0.0.9:8080"`.
             health: A path under `url` that the node polls every 10 seconds. The health check fails
-                if the request times out after 2 seconds or the status is 400 or above. By default
-                there is no health check.
+                if the request times out after 2 seconds or the response has a status code of 400 or
+                above. By default there is no health check.
             version: The version to announce. Defaults to `"0"`.
             labels: Optional string key-value pairs to announce.
 
@@ -247,8 +248,8 @@ class Service:
         """Declare an RPC endpoint. Use it as `@service.rpc` or `@service.rpc(...)`.
 
         The endpoint is named `service.function`. Its arguments and result are validated against the
-        handler's annotations. An `async def` handler is cancelled if the call times out or the
-        caller cancels it.
+        handler's annotations. An `async def` handler is cancelled if the call times out or is
+        cancelled by the caller.
 
         Args:
             handler: A function with annotated positional parameters and an annotated result. `def`
@@ -266,8 +267,8 @@ class Service:
             shared: Whether `rate` applies to all instances combined. Defaults to False.
             wait: Whether excess calls are delayed instead of rejected, as long as their deadline
                 allows. Defaults to False.
-            internal: Whether to hide the endpoint from service discovery. It can still be called.
-                Defaults to False.
+            internal: Whether to hide the endpoint from service discovery. A hidden endpoint can
+                still be called. Defaults to False.
             scope: A scope that the caller's account must have, such as `"orders:write"`. By default
                 none is required.
             public: Whether to allow unauthenticated calls, unless an authorization rule denies
@@ -333,15 +334,16 @@ class Service:
         default, delivery is at most once: the handler sees the messages (`Node.publish`) and events
         (`Node.event`) that are published while its node is running.
 
-        With `durable=True`, it receives only events, and delivery is at least once, even across
-        crashes. The second parameter may then also be a `microos.Event`.
+        With `durable=True`, the handler receives only events, and delivery is at least once, even
+        across crashes. A durable handler can annotate its second parameter as `microos.Event` to
+        receive the whole event instead of the topic.
 
         Args:
             patterns: One or more topic patterns, in which `*` matches one word and `**` any number
                 of words.
             group: The consumer group. Each message is delivered to only one subscriber per group;
-                without a group, every instance receives it. Required with `durable=True`, because
-                the cluster stores the group's offsets under this name.
+                without a group, every instance receives every message. Required with
+                `durable=True`, because the cluster stores the group's offsets under this name.
             timeout: Seconds after which the handler is cancelled. Defaults to 60.
             durable: Whether to handle events at least once. Defaults to False.
             attempts: How many times to try an event before publishing it to the dead-letter topic,
@@ -461,8 +463,8 @@ class Service:
     ) -> Any:
         """Declare a health check. Use it as `@service.check` or `@service.check(...)`.
 
-        The node runs the check as soon as it opens and periodically after that. While a check is
-        failing, this instance only receives calls if no other is available.
+        The node runs the check once at startup and then periodically. While a check is failing,
+        this instance receives calls only if no other instance is available.
 
         Args:
             function: A function without parameters. It returns None if healthy, returns a string to
@@ -470,7 +472,7 @@ class Service:
                 functions run in a worker thread.
             every: Seconds between the starts of consecutive runs, with ±10% jitter. Defaults to 10.
             timeout: Seconds after which a run counts as failed. Defaults to 2.
-            critical: If False, a failure is only a warning. Use that for dependencies that all
+            critical: If False, a failure is only a warning. Pass False for dependencies that all
                 instances share, so that one broken database doesn't mark every instance as
                 critical. Defaults to True.
             fail_after: The number of consecutive failures needed to change the check's state.
@@ -524,16 +526,17 @@ class Service:
     def leader_task(self, function: L) -> L:
         """Declare a background task that runs on only one instance of the service at a time.
 
-        The instances elect a leader to run it. If the leader stops, crashes or is partitioned away,
-        or the function returns or raises, another instance takes over. Use
-        `node.sync.leader_of("SERVICE.FUNCTION")` to find out where it is running.
+        The service's instances elect a leader, which runs the task. Another instance takes over if
+        the leader stops, crashes or is cut off by a network partition, or if the function returns
+        or raises an exception. Use `node.sync.leader_of("SERVICE.FUNCTION")` to find out which node
+        is running the task.
 
         Args:
             function: A function that takes no arguments or just the leadership's `Lease`. An `async
                 def` function is cancelled before another instance takes over. A `def` function runs
                 in a worker thread and can't be cancelled, so it must call `lease.check()`
-                regularly. A node that is shutting down keeps the leadership until the function
-                exits, for up to `shutdown.grace_period`.
+                regularly. A node that is shutting down retains leadership until the function exits
+                or `shutdown.grace_period` elapses.
 
         Returns:
             The function itself.

@@ -2,21 +2,24 @@
 
     incoming ─▶ arguments ─▶ middleware ─▶ handler ─▶ result ─▶ bytes
 
-An error must accurately describe the caller's *own* request, so only these are sent unchanged:
+An error must accurately describe the caller's *own* request, so only the following errors are sent
+to the caller unchanged:
 
 - a microos error about the request itself, such as invalid arguments (`mark_as_request_error`);
-- a `RejectedError` that the application created, or whose class it defined;
+- a `RejectedError` that was created by the application or belongs to an application-defined
+  subclass;
 - an `UnavailableError` that middleware created before the handler started.
 
-Everything else is wrapped in a `RemoteError` with an ID, which is also logged with the traceback.
-That includes errors from nested calls, locks and the KV store, which are attached as the cause. If
-they were sent unchanged, the caller would wrongly conclude that its call had no effect, or that its
-request was invalid.
+Any other exception is wrapped in a `RemoteError` that carries an error ID, and the same ID is
+logged with the traceback. Errors from nested calls, locks and the KV store are also wrapped, and
+become the `RemoteError`'s cause. If such errors were sent unchanged, the caller would wrongly
+conclude that its call had no effect, or that its request was invalid.
 
 `MicroosError.__new__` records where an error was created by inspecting the calling frame
-(`sys._getframe(1)`): code in a `microos.*` module counts as microos, and anything else as the
-application. So `raise ConflictError(...)` in a handler reaches the caller as a `ConflictError`,
-whereas the same error raised by a bucket inside that handler becomes a `RemoteError`.
+(`sys._getframe(1)`): an error created in a `microos.*` module is attributed to microos, and any
+other error to the application. For example, a `ConflictError` that a handler raises directly
+reaches the caller unchanged, whereas one raised by a bucket operation inside the handler becomes a
+`RemoteError`.
 
 This module catches exceptions from application code but lets cancellation propagate. An endpoint's
 middleware chain is composed once, when the node opens, and an empty chain adds no overhead. For a
@@ -129,7 +132,7 @@ class HandlerFailed(msgspec.Struct, frozen=True):
     """The exception, as `TypeName: message`."""
 
     traceback: str
-    """The formatted traceback. It is always logged locally, but only sent to the caller if
+    """The formatted traceback. It is always logged locally, but is sent to the caller only if
     `rpc.remote_traceback` is enabled.
     """
 

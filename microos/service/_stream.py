@@ -35,11 +35,12 @@ StartCall = Callable[[], Awaitable[Any]]
 class Stream(ClosableIterator[T]):
     """The results of a server-streaming call, as an async iterator and async context manager.
 
-    Don't instantiate this class; `Node.call` returns it for endpoints that yield. Items arrive in
-    order, and a slow reader applies backpressure to the handler.
+    Don't instantiate this class; `Node.call` returns a `Stream` for endpoints whose handler is a
+    generator. Items arrive in order, and a slow reader applies backpressure to the handler.
 
-    The call starts when you enter the `async with` block or read the first item. It is cancelled
-    when you leave the block or drop the last reference to the stream, for example after `break`.
+    The call starts when you enter the `async with` block or read the first item. The call is
+    cancelled when you leave the block or drop the last reference to the stream, for example after
+    `break`.
 
     Example:
         >>> from collections.abc import AsyncIterator
@@ -145,8 +146,8 @@ async def call_with_arguments(
     Raises:
         Exception: The exception raised by the `arguments` iterator if there is one, and otherwise
             the call's own error. An `UnavailableError` or `RejectedError` from the iterator would
-            wrongly imply that the call had no effect, so it is wrapped in `UncertainError` if the
-            handler may have started.
+            wrongly imply that the call had no effect, so such an error is wrapped in
+            `UncertainError` if the handler may have started.
     """
     sender, results = ItemSender(name), None if streams is None else streams.results
     failure: Exception | None = None

@@ -8,7 +8,7 @@
     streams      AsyncIterator[Order]              as a parameter, or as the result of a generator
     schema       {"arguments": {array of Order, integer}, "returns": ..., "$defs": ...}   JSON
 
-Every hint is required, and must be a type that `microos._values` supports.
+Every parameter and the return value must be annotated with a type that `microos._values` supports.
 """
 
 from __future__ import annotations
@@ -187,8 +187,9 @@ def is_stream(kind: Any) -> bool:
 def schema(name: str, signature: HandlerSignature) -> bytes:
     """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
-    A stream is described by its item schema, under `yields` instead of `returns` or under `takes`
-    for a parameter. The encoding is deterministic, so equal types produce equal bytes.
+    A stream is described by the schema of its items. This schema appears under `takes` for an input
+    stream, and under `yields` (instead of `returns`) for an output stream. The encoding is
+    deterministic, so equal types produce equal bytes.
 
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
