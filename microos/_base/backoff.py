@@ -1,7 +1,8 @@
 """Capped exponential backoff and jitter.
 
-This module has no clock and no state, and the caller supplies the random generator, so the protocol
-cores can use it. Callers count their own consecutive failures and reset the count on success.
+These helpers are stateless, never read a clock and take the random number generator as an argument,
+so they are safe to use in the sans-I/O protocol cores. Callers count their own consecutive failures
+and reset the count on success.
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015).
 """

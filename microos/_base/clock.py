@@ -1,7 +1,7 @@
 """Clocks. Code that waits or measures time uses a `Clock` and never calls trio or `time` directly.
 
-A point in time is a float, in seconds, that is only meaningful on the clock it was read from, so
-readings from different nodes can't be compared. `SystemClock` is the real clock; the simulator's
+Timestamps are floats, in seconds, and are only meaningful relative to the clock that produced them,
+so they can't be compared across nodes. `SystemClock` is the real clock; the simulated clock
 (`microos.testing._sim.clock`) can be made to drift, pause and jump.
 """
 
@@ -37,7 +37,8 @@ class Clock(Protocol):
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
         """Schedule `fn` to run at `at`, or as soon as possible if `at` is in the past.
 
-        Returns a function that cancels the call; it is idempotent and safe to call at any time.
+        Returns a function that cancels the scheduled call. Cancellation is idempotent and safe at
+        any time.
         """
 
 
@@ -53,7 +54,7 @@ class SystemClock:
         self.spawn: Callable[[Callable[[], Awaitable[None]]], object] = (
             trio.lowlevel.spawn_system_task
         )
-        """Spawns the task behind `call_at`. Callback exceptions propagate from that task."""
+        """Spawns the task that runs `call_at` callbacks and propagates their exceptions."""
 
     def now(self) -> float:
         # This method is called several times per RPC, so rebind it directly to the event loop's

@@ -1,8 +1,8 @@
 """The codec for protocol messages: canonical MessagePack encoding and validating decoders.
 
 All messages are msgspec Structs encoded as plain MessagePack, which any language can read. msgspec
-can raise three different exceptions on untrusted input; this module converts all of them to
-`RemoteProtocolError`. Application values use a separate codec, in `microos._values`.
+can raise three different exception types when decoding untrusted input; this module converts all of
+them to `RemoteProtocolError`. Application values use a separate codec, in `microos._values`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,16 @@
 """A timer queue for deadlines that are usually removed before they expire, such as call timeouts.
 
-Deadlines are rounded up to a whole tick, and those in the same tick share a bucket. Adding or
-removing one is a single dictionary operation; only the first deadline in a tick touches the heap.
+Deadlines are rounded up to the next tick, and deadlines in the same tick share a bucket. Adding or
+removing a deadline is a single dictionary operation; the heap is only updated when a new bucket is
+created.
 
     order    812 ─ 813 ─ 1310          (a heap of ticks)
     buckets   │     │      └─ 17 18 19
               │     └─ (all removed: skipped when its tick comes)
               └─ 4 9
 
-At 100 ticks and 1,000 calls per second, the heap does a tenth of the work that it would with one
-entry per call. In exchange, a deadline may be reported up to one tick late.
+At 100 ticks and 1,000 calls per second, this takes a tenth as many heap operations as storing one
+heap entry per call. In exchange, a deadline may be reported up to one tick late.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987), scheme 6, with a
 heap in place of the wheel so that no periodic tick is needed.

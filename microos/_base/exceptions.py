@@ -1,4 +1,7 @@
-"""Helpers that classify, name and unwrap exceptions. The classes are in `microos.errors`."""
+"""Helpers that classify, name and unwrap exceptions.
+
+The exception classes themselves are defined in `microos.errors`.
+"""
 
 import sys
 from pathlib import PurePath
@@ -20,7 +23,7 @@ _BY_NAME = {
 def error_from_name(name: str, message: str, reason: str) -> MicroosError:
     """Reconstruct an error that was sent over the wire by class name.
 
-    Names that this version doesn't recognize become a plain `MicroosError`.
+    Falls back to a plain `MicroosError` if the class name isn't recognized.
     """
     return _BY_NAME.get(name, MicroosError)(message, reason=reason)
 
@@ -56,7 +59,7 @@ def mark_as_request_error(error: E) -> E:
 def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> None:
     """Report an incomplete handover when the node's `async with` block has already raised `error`.
 
-    If `error` is a genuine failure, it takes priority, and `failure` is attached to it as a note.
+    If `error` is a genuine failure, it takes precedence, and `failure` is attached to it as a note.
     Cancellation, Ctrl-C and `sys.exit(0)` are only requests to stop and usually result in exit code
     0, so in those cases `failure` is raised instead.
     """

@@ -1,8 +1,8 @@
 """Lazy exports (PEP 562), so that importing a package loads neither trio nor an optional library.
 
 A public package lists its API as ordinary imports under `if TYPE_CHECKING:`, where type checkers,
-editors and the documentation find it, and then calls `export_lazily(globals())`. Each of those
-imports runs when its name is first used.
+editors and the documentation find it, and then calls `export_lazily(globals())`. Each import is
+then deferred until the exported name is first accessed.
 """
 
 from __future__ import annotations

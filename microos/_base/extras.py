@@ -1,8 +1,8 @@
 """Optional dependencies, and the error message shown when one is missing.
 
-microos is not published on PyPI, so a package with that name could belong to anyone. The message
-therefore suggests installing the extra's requirements directly, which works from any directory and
-regardless of how microos was installed.
+microos is not published on PyPI, so a package with that name could be registered by a third party.
+The message therefore suggests installing the extra's requirements directly, which works from any
+directory and regardless of how microos was installed.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@
                                                   # An integer >= 0.
                                                   voters = 0
 
-A field's annotation gives its type and range, and its docstring describes it. Loading, validation
-and documentation all derive from these two, so they can't disagree. The settings themselves are
-defined in `microos/settings.py`.
+A field's annotation defines its type and valid range, and its docstring provides the description.
+Loading, validation and documentation are all derived from these definitions, so they always stay in
+sync. The settings themselves are defined in `microos/settings.py`.
 """
 
 import ast
@@ -155,7 +155,7 @@ def unknown_field_error(
     """Build the error for an unknown field, suggesting the closest known name.
 
     Args:
-        spelled: Formats a field name the way that the source of `given` would spell it.
+        spelled: Converts a field name to the naming convention used by the source of `given`.
     """
     from difflib import get_close_matches  # Only needed on this error path.
 
@@ -221,7 +221,7 @@ def _as_path(kind: type, value: Any) -> Any:
 def to_commented_toml(value: Any) -> str:
     """Format a section as TOML, with each field's documentation in a comment above it.
 
-    Secrets and fields that are `None` appear only as comments.
+    Secret fields and fields set to `None` are commented out.
     """
     about = _collect_descriptions(type(value))
     lines: list[str] = []

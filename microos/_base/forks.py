@@ -1,7 +1,8 @@
 """Fork safety: closes a node's sockets and files in child processes.
 
-A forked child inherits the parent's file descriptors. If it kept them, the node's port, connections
-and data directory lock would stay in use after the parent exits, for as long as the child lives.
+A forked child inherits the parent's file descriptors. Unless they are closed, the node's port,
+connections and data directory lock remain in use until the child exits, even if the parent has
+already exited.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def close_in_children(owner: T, close: Callable[[T], object]) -> None:
 def exit_child(error: BaseException | None) -> NoReturn:
     """Exit a forked child as the interpreter would after `error`, but without unwinding the stack.
 
-    Unwinding would resume the inherited event loop, and with it a second copy of the parent's
+    Unwinding would resume the inherited event loop, which would run duplicates of the parent's
     tasks.
     """
     status = 0 if error is None else 1

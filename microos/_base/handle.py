@@ -1,18 +1,20 @@
 """Handles: the objects through which an application uses its node, from any thread.
 
 A node runs in a single thread, and its *handles* (`Node`, `Config`, `Bucket`, `Lease`, …) belong to
-that thread. An application in another thread gets proxies (`_portal/proxy.py`) that run each method
-in the node's thread. Methods marked `any_thread` are thread-safe and run in the caller's thread.
+that thread. Application code in other threads uses proxies (`_portal/proxy.py`), which dispatch
+each method call to the node's thread. Methods marked `any_thread` are thread-safe and run in the
+caller's thread.
 
 Encoding and validation run application code, which must never block the node. A coroutine marked
-with `in_caller` therefore runs in the caller's thread, and hands only its I/O to the node:
+with `in_caller` therefore runs in the caller's thread, and delegates just the I/O to the node's
+thread:
 
     @in_caller
     async def get(self, key):
         data = await in_node(self._read(key))
         return self._codec.decode(data)
 
-For a trio application, which shares its thread with the node, these markers have no effect.
+These decorators have no effect in a trio application, which runs in the same thread as the node.
 """
 
 from __future__ import annotations

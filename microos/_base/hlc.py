@@ -4,7 +4,8 @@
            Unix time in ms  | counter
 
 The counter orders events within a millisecond, and keeps increasing if the wall clock stalls or
-jumps back. Timestamps from different nodes are never merged, so they only order local events.
+jumps back. Timestamps from different nodes are never merged, so they can only be used to order
+events on the same node.
 
 Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014).
 """

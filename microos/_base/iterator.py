@@ -3,7 +3,7 @@
     new ──first read, or `async with`──▶ started ──`aclose`, or end of the block──▶ closed
 
 An iterator that is dropped without being closed releases its resources when it is garbage
-collected, so a plain `async for` with a `break` leaks nothing.
+collected, so breaking out of a plain `async for` loop doesn't leak them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 Release = Callable[[], None]
-"""Frees an iterator's resources in the node. It must not hold a reference to the iterator."""
+"""A callback that frees an iterator's resources in the node. It must not reference the iterator."""
 
 
 class ClosableIterator(Handle, Generic[T]):
@@ -67,8 +67,8 @@ class ClosableIterator(Handle, Generic[T]):
     async def aclose(self) -> None:
         """Stop iterating and release the iterator's resources.
 
-        Leaving an `async with` block has the same effect. Tasks that are waiting for an item see
-        the iteration end. This method is idempotent and never waits for other nodes. In the
+        Leaving an `async with` block has the same effect. Iteration also stops in any tasks that
+        are waiting for an item. This method is idempotent and never waits for other nodes. In the
         blocking API it is named `close`.
         """
         self._close()

@@ -14,7 +14,7 @@ DATAGRAM_TRAILER = 4
 DATAGRAM_TAG = 16
 """The size of the authentication tag, which replaces the trailer in encrypted datagrams.
 
-Packets always reserve space for the longer of the two.
+Space is always reserved for the tag or the trailer, whichever is larger.
 """
 
 DATAGRAM_MAX = 64 * KIB
@@ -25,7 +25,10 @@ DATAGRAM_MESSAGES = 256
 
 FRAME_HEADER = 12
 FRAME_MAX = 4 * MIB
-"""The maximum size of a frame body. It fits a 1 MiB batch of Raft entries, or one larger entry."""
+"""The maximum size of a frame body.
+
+This is enough for a 1 MiB batch of Raft entries, or for a single larger entry.
+"""
 
 FRAME_SMALL = 64 * KIB
 """Larger payloads are split into frames of this size, to limit head-of-line blocking for Raft."""
@@ -38,8 +41,8 @@ KEYS_MAX = 8
 REPLAY_WINDOW = 1024
 """The size of the replay protection window, in packets.
 
-A sender uses one counter for all destinations, so a delayed packet's counter may lag the newest one
-by several hundred.
+A sender uses one counter for all destinations, so a delayed packet's counter may be several hundred
+lower than the highest counter received.
 """
 
 REGISTERED_MAX = 256
@@ -63,10 +66,13 @@ LINK_OUTBOX_BYTES = 8 * MIB
 """Frames that overflow a link's outbox are dropped and reported; Raft and gossip both recover."""
 
 LINK_BULK_BYTES = 4 * MIB
-"""The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps them well below it."""
+"""The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps usage far below this."""
 
 LINKS_MAX = 1024
-"""The maximum number of open connections, inbound and outbound. Further ones are rejected."""
+"""The maximum number of open connections, inbound and outbound combined.
+
+Connections beyond this limit are rejected.
+"""
 
 HANDSHAKES_MAX = 256
 """The maximum number of accepted connections with a pending handshake.
@@ -84,15 +90,17 @@ INBOX = 16384
 LOG_REQUESTS_MAX = INBOX // 2
 """The number of commands that a member queues for the Raft log before applying backpressure.
 
-The same limit applies separately to reads. The other half of the inbox is reserved for keep-alives.
+Reads have a separate limit of the same size. The other half of the inbox is reserved for
+keep-alives.
 """
 
 WATCH_QUEUE = 1
 """A watch holds only the latest state."""
 
 INSTANCE_CHANGES_MAX = 4096
-"""The number of service instance changes that a node retains, for up to an hour. The oldest are
-dropped first.
+"""The number of service instance changes that a node retains.
+
+Changes are retained for up to an hour. When the limit is reached, the oldest are dropped first.
 """
 
 # User-supplied strings and data.
@@ -102,12 +110,15 @@ SERVICE_NAME_LENGTH = 128
 BRIEF_MAX = 400
 """The maximum size of a service list that is piggybacked on `Alive` messages.
 
-Peers fetch a larger list separately, by its hash.
+For larger lists, only the hash is piggybacked, and peers fetch the list separately.
 """
 
 RECORD_MAX = 1 * MIB
 RECORDS_TOTAL = 128 * MIB
-"""The maximum total size of the member records that a node stores. Further records are deferred."""
+"""The maximum total size of the member records that a node stores.
+
+When the limit is reached, additional records aren't fetched until space becomes available.
+"""
 
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
@@ -123,7 +134,8 @@ DOCUMENTS_BYTES_MAX = 64 * MIB
 DOCUMENT_DEPTH_MAX = 64
 """The maximum nesting depth of maps and lists in a config document.
 
-We can't rely on Python's recursion limit, because the remaining stack depth depends on the caller.
+We can't rely on Python's recursion limit, because the available stack depth varies from caller to
+caller.
 """
 
 AUDIT_RECORDS_MAX = 10_000
@@ -131,7 +143,7 @@ HISTORY_VERSIONS = 20
 """The number of versions retained per document, including the current one."""
 
 HISTORY_BYTES_MAX = 2 * MIB
-"""The maximum total size of all earlier document versions. The oldest are evicted first."""
+"""The maximum total size of the config document history. The oldest versions are evicted first."""
 
 CONFIG_REASON_LENGTH = 1000
 CONFIG_OVERRIDES = 1024
@@ -194,7 +206,10 @@ RPC_TOKENS = 64
 """The number of access tokens cached per link and direction, to avoid resending them."""
 
 RPC_REASSEMBLY_MAX = 64 * MIB
-"""The maximum size of partially received bodies per link and direction. Chunks arrive in order."""
+"""The maximum size of partially received bodies per link and direction.
+
+The chunks of a body arrive in order.
+"""
 
 RPC_REASSEMBLY_TOTAL = 256 * MIB
 """The maximum size of partially received call arguments across all of a node's links."""
@@ -216,7 +231,7 @@ STREAM_ITEM_MAX = 16 * MIB + 32 * KIB
 
 STREAM_BATCH_BYTES = 64 * KIB
 STREAM_BATCH_ITEMS = 1024
-"""The limits for a batch of stream items. An item that exceeds them is sent on its own."""
+"""The size and item count limits for a stream batch. An oversized item is sent on its own."""
 
 STREAM_WINDOW_BYTES = 256 * KIB
 STREAM_WINDOW_ITEMS = 4096
@@ -242,14 +257,20 @@ TOPIC_PATTERNS = 64
 """The maximum number of topic patterns per subscription."""
 
 MESSAGE_MAX = 1 * MIB
-"""The maximum size of an encoded message. It is kept small because messages lack flow control."""
+"""The maximum size of an encoded message.
+
+The limit is kept low because messages aren't subject to flow control.
+"""
 
 MESSAGES_RUNNING = 1024
-"""The maximum number of messages that a subscriber handles concurrently. The excess is rejected."""
+"""The maximum number of messages that a subscriber handles concurrently.
+
+Messages beyond this limit are rejected.
+"""
 
 MESSAGES_WAITING = 1024
 MESSAGES_WAITING_BYTES = 16 * MIB
-"""The buffer limits of a `MessageReader`. Messages that arrive while it is full are rejected."""
+"""The buffer limits of a `MessageReader`. New messages are rejected while the buffer is full."""
 
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""
@@ -266,7 +287,10 @@ EVENT_BATCH_SIZE = 1024
 """The maximum number of events per Raft log entry, and per response to a reader."""
 
 EVENT_BATCH_BYTES = 512 * KIB
-"""The maximum total size of the events in one Raft log entry. A larger event is committed alone."""
+"""The maximum total size of the events in one Raft log entry.
+
+An event that exceeds this limit is committed in an entry of its own.
+"""
 
 EVENTS_PER_CHUNK = 32_768
 EVENT_CHUNKS_MAX = 4096
@@ -299,7 +323,8 @@ At the limit, the consumer stops reading from that partition.
 EVENTS_PENDING_PER_KEY = 64
 """The maximum number of unacknowledged events that a consumer buffers per key.
 
-At the limit, the consumer defers that key's later events and continues with other keys.
+At the limit, the consumer defers subsequent events for that key and continues processing other
+keys.
 """
 
 EVENTS_PENDING_BYTES = 64 * MIB
@@ -326,14 +351,17 @@ DECISIONS_MAX = 10_000
 SIGNING_KEYS_MAX = 16
 
 LOGINS_MAX = 50_000
-"""The maximum number of active logins across all users. At the limit, the oldest are logged out."""
+"""The maximum number of active logins across all users.
+
+When the limit is reached, the oldest logins are terminated.
+"""
 
 CODES_MAX = 10_000
 
 REVOKED_MAX = 100_000
 """The maximum number of revoked access tokens that haven't expired yet.
 
-At the limit, revoking one more token revokes all tokens that belong to the same account.
+Once the limit is reached, revoking a token also revokes all other tokens for the same account.
 """
 
 ACCOUNT_CHANGES = 10_000
@@ -357,8 +385,9 @@ RING_REPLICAS = 3
 
 RING_MEMBERS_MAX = 512
 RING_WEIGHT_MAX = 16
-"""The maximum weight of a node. Placement computes one hash per slot for each unit of weight, so
-this bounds its cost.
+"""The maximum weight of a node.
+
+This bounds the cost of replica placement, which computes one hash per slot per unit of weight.
 """
 
 # The key-value store.
@@ -370,7 +399,10 @@ KV_VALUE_MAX = 1 * MIB
 
 KV_PAGE_NAMES = 256
 KV_PAGE_BYTES = 64 * KIB
-"""The limits for a page of names or entries sent between replicas. A larger entry is sent alone."""
+"""The limits for a page of names or entries sent between replicas.
+
+An oversized entry is sent in a page of its own.
+"""
 
 KV_BATCH_MAX = 128
 """The maximum number of requests that are batched into one call and handled without yielding."""
@@ -396,8 +428,9 @@ At full load, this covers the last few seconds of relayed writes.
 KV_BACKLOG_BYTES = 128 * MIB
 """The maximum total size of the unacknowledged requests to one replica.
 
-Writes that complete without waiting for a slow replica accumulate until their deadlines expire.
-Above this limit, new writes skip that replica, and anti-entropy repairs it later.
+A write can complete without waiting for a slow replica, so requests to that replica accumulate
+until their deadlines expire. Above this limit, new writes skip the replica, which is later repaired
+by anti-entropy.
 """
 
 KV_BULK_KEYS = 1024
@@ -405,9 +438,9 @@ KV_BULK_BYTES = 8 * MIB
 """The limits on the keys and bytes that one `get_many` or `put_many` call keeps in flight."""
 
 KV_WATCHERS_MAX = 500_000
-"""The maximum number of key watches that a replica owner tracks, counting each watching node.
+"""The maximum number of key watches that a replica owner tracks.
 
-Further watches fall back to polling.
+A key counts once for each node that watches it. Watches beyond this limit fall back to polling.
 """
 
 KV_WATCH_BATCH = 512
@@ -439,7 +472,7 @@ A node that falls further behind than this must reread its watched keys.
 UPDATES_MAX = 8192
 """The maximum number of concurrent KV updates per node. Further updates wait.
 
-The same limit applies separately to config updates.
+Config updates have a separate limit of the same size.
 """
 
 # Client nodes.
@@ -499,13 +532,14 @@ SERIES_MAX = 1000
 """The cardinality limit per metric. Any further label sets are aggregated into one series."""
 
 SERIES_RETIRED_MAX = 10 * SERIES_MAX
-"""The number of series per counter that nodes retain from exited processes. The oldest processes
-are evicted first.
+"""The number of series per counter retained for processes that have exited.
+
+When the limit is reached, the series of the oldest processes are evicted first.
 """
 
 # Databases.
 DB_STRING_LENGTH = 255
-"""The maximum length in characters of a record ID, and of the indexed prefix of a string.
+"""The maximum length of a record ID or of a string's indexed prefix, in characters.
 
 MySQL and PostgreSQL limit index keys to about 3,000 bytes, which is enough for two such strings at
 4 bytes per character.
@@ -528,7 +562,7 @@ DB_PAGE_BYTES = 4 * MIB
 
 # Cross-thread communication between the application and its node.
 PORTAL_BATCH = 256
-"""The maximum number of requests from other threads to start per event loop iteration.
+"""The maximum number of cross-thread requests started per event loop iteration.
 
 The remaining requests are deferred, so that a burst can't delay heartbeats.
 """

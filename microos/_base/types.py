@@ -3,8 +3,8 @@
 The IDs and counters are distinct types so that mypy catches mix-ups.
 
 A Raft log index is only unique within a cluster epoch, because recovering or restoring a cluster
-starts a new log. `pack_position` combines the two into one integer that fits in a signed 64-bit
-column.
+starts a new log. `pack_position` combines the epoch and the index into a single integer that fits
+in a signed 64-bit column.
 
     bit  63 | 62 ........ 38 | 37 ................. 0
           0 | cluster epoch  | index in the Raft log
@@ -69,8 +69,8 @@ def pack_position(epoch: int, index: int) -> int:
 def is_leap(number: int, known: int, by: int = LEAP) -> bool:
     """Return whether a received counter is too far ahead to have come from a correct node.
 
-    Nodes adopt the highest counter value that they observe. If a faulty node could raise a counter
-    to the largest value that a message can encode, no node could ever increment it again.
+    Nodes adopt the highest counter value that they observe. Without this check, a faulty node could
+    raise a counter to the maximum encodable value, after which no node could increment it.
 
     Args:
         number: A counter or timestamp received from a peer.

@@ -1,7 +1,7 @@
 """Watches: async iterators that yield a value's current state and then each newer one.
 
-Updates are conflated: a slow reader skips intermediate states but always ends up with the latest,
-so a watch needs no queue.
+Updates are conflated: a slow reader skips intermediate states but always receives the latest state,
+so no queue is needed.
 """
 
 from __future__ import annotations
@@ -85,8 +85,9 @@ class Watch(ClosableIterator[T]):
     Don't instantiate this class; methods such as `Config.watch` return one. A slow reader skips
     intermediate values but always receives the latest.
 
-    Cancelling a task that is waiting for a value leaves the watch usable. Use it as an async
-    context manager to release it promptly; otherwise it is released when it is garbage collected.
+    Cancelling a task that is waiting for a value leaves the watch usable. Use the watch as an async
+    context manager to release its resources promptly; otherwise they are released on garbage
+    collection.
 
     Example:
         >>> await node.config.set("orders.limit", 10)

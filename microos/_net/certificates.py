@@ -3,10 +3,10 @@
     cluster key ─HKDF─▶ CA seed (Ed25519) ──────signs──────▶ leaf certificate of one process
                         the same on every node               microos:AXk3… = encrypted name
 
-Anyone who holds the cluster key can sign certificates, so each node issues its own at startup
-without depending on any other node, even before the cluster exists. A certificate proves only that
-a holder of a cluster key claims this node ID. As with the shared datagram key, a malicious member
-can impersonate others.
+Anyone who holds the cluster key can sign certificates, so each node issues its own certificate at
+startup without depending on any other node, even before the cluster exists. A certificate proves
+that its issuer holds a cluster key, but not that the node ID in it is genuine. As with the shared
+datagram key, a malicious member can impersonate others.
 
 An unauthenticated client sees our certificate before presenting its own, so the subject alternative
 name is encrypted with the cluster key (`_security/keyring.py`):
@@ -16,13 +16,14 @@ name is encrypted with the cluster key (`_security/keyring.py`):
 | node | `spiffe://<label>/svc/<service, or else name>/node/<node id>` |
 | CLI | `spiffe://<label>/control` |
 
-All keys are Ed25519 and all numbers have a fixed width, because the simulator relies on every
-handshake having the same size. Certificates don't expire, but become invalid when the cluster key
-that signed them is removed: `tls.py` disables OpenSSL's time check, and the dates used here are RFC
-5280's values for "no expiration".
+All keys are Ed25519 and all numeric fields have a fixed width, because the simulator relies on
+every handshake having the same size. Certificates don't expire, but become invalid when the cluster
+key that signed them is removed. To that end, `tls.py` disables OpenSSL's validity period check, and
+the certificates use the dates that RFC 5280 defines for "no expiration".
 
-In a cluster with join tokens, a node's certificates contain its registered key (`MemberKey`). Every
-peer checks that key, so members can't impersonate each other (`_cluster/admission/admission.py`).
+In a cluster with join tokens, each certificate contains the node's registered public key
+(`MemberKey`). Peers verify that key, so members can't impersonate each other
+(`_cluster/admission/admission.py`).
 
 This is the only module that imports x509.
 """
@@ -76,7 +77,8 @@ def node_of(names: Sequence[tuple[str, str]], label: str) -> str:
         names: The certificate's subject alternative names, as (kind, value) pairs.
 
     Raises:
-        DecryptionError: If there isn't exactly one name, or it belongs to another cluster.
+        DecryptionError: If the certificate doesn't contain exactly one name, or the name belongs to
+            another cluster.
     """
     if len(names) == 1 and names[0][0] == "URI":
         match names[0][1].split("/"):
@@ -216,7 +218,7 @@ class MemberKey:
         """Decrypt data that `encrypt_for` encrypted for this member.
 
         Raises:
-            DecryptionError: If it was encrypted for a different member.
+            DecryptionError: If the data was encrypted for a different member.
         """
         try:
             sender = ciphertext[:32]

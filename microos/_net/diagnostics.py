@@ -54,9 +54,9 @@ class ForeignTraffic(msgspec.Struct, frozen=True):
     what: str
     """The kind of traffic.
 
-    This is `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`, or, for encryption
-    failures, `plain`, `encrypted` or `unauthenticated`. Datagrams can also be `unknown_key`,
-    `forged` or `replayed`.
+    One of `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`. Encryption failures are
+    reported as `plain`, `encrypted` or `unauthenticated`. For datagrams, the value can also be
+    `unknown_key`, `forged` or `replayed`.
     """
 
 
@@ -80,8 +80,8 @@ class DialResult(msgspec.Struct, frozen=True):
     - `reset`: the peer closed the connection.
     - `timeout`: the peer didn't respond in time.
     - `failed`: there is no route, or this node has too many connections.
-    - `rejected:REASON`: REASON is `other` (a different node has the address), `self`, `cluster`,
-      `foreign`, or a reason sent by the peer.
+    - `rejected:REASON`: REASON is `other` (a different node is listening at the address), `self`,
+      `cluster`, `foreign`, or a reason sent by the peer.
     """
     node_id: NodeId | None = None
     """The node that responded."""

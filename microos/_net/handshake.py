@@ -9,11 +9,12 @@
 If the cluster has a secret, a TLS handshake comes first and protects all of these messages
 (`tls_stream.py`).
 
-The dialer decides whether the connection becomes a link after it has read the peer's `Hello`, so
+After reading the peer's `Hello`, the dialer decides whether to use the connection as a link, so
 dialing just to probe an address never disturbs an active link.
 
 `Bye` is always the last frame that a node sends, and the receiver responds by closing the
-connection. The sender keeps reading until then, so that a TCP reset can't destroy data in flight.
+connection. The sender keeps reading until the connection is closed, to avoid a TCP reset that could
+discard in-flight data.
 
 A machine that doesn't have the cluster's keys yet sends `AdmissionRequest` instead of `Hello`
 (`_cluster/admission/admission.py`).
@@ -113,10 +114,10 @@ class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The cluster's keys and registered members."""
 
     secrets: Annotated[tuple[_Key, ...], msgspec.Meta(min_length=1, max_length=limits.KEYS_MAX)]
-    """The first secret encrypts stored values. The rest are only used to decrypt older values."""
+    """The first secret encrypts stored values. The others are used only for decryption."""
     number: int
     traffic: _Key
-    """The key that encrypts all traffic. `number` increases each time it is rotated."""
+    """The key that encrypts all traffic. `number` increases with each key rotation."""
     changes: int
     """The number of changes made to the member registry so far."""
     members: tuple[RegisteredMember, ...]
@@ -231,8 +232,8 @@ class HandshakeConnection:
     async def send_and_close(self, data: bytes) -> None:
         """Send `data`, wait for the peer to close the connection, and then close our end.
 
-        Closing with unread input would send a TCP reset, which could make the peer discard the
-        data. The caller is responsible for applying a timeout.
+        Closing with unread input would send a TCP reset, which could make the peer discard `data`.
+        The caller is responsible for applying a timeout.
         """
         await self.stream.send_all(data)
         while await self.stream.receive_some(CHUNK):

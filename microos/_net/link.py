@@ -8,12 +8,13 @@ A node may have two connections to the same peer. `peer.py` decides which one is
 and only that connection drains the outbox.
 
 A link is never closed just because the peer is unresponsive: the peer may be suspended or holding
-the GIL, and in-flight calls must survive that. After an unacknowledged probe, the link is reset
-only if
+the GIL, and in-flight calls must survive such pauses. After an unacknowledged probe, the link is
+reset only if
 
-- the peer's host no longer acknowledges TCP data, which means that it is down or unreachable; or
-- the peer has completed handshakes on new connections during two probes, which means that it is
-  running and a middlebox, such as a proxy, is blackholing this connection.
+- the peer's host no longer acknowledges TCP data, meaning that the host is down or unreachable; or
+- two probes have gone unacknowledged even though the peer completed a handshake on a new connection
+  each time, which means that the peer is running but a middlebox, such as a proxy, is blackholing
+  this connection.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ SUSPECT_PROBE_WAIT = 1.0
 HANDSHAKES_MAX = 2
 """Number of successful handshakes with the same peer after which an unresponsive link is reset.
 
-One handshake isn't enough evidence, because the peer may have become busy right after it.
+One handshake isn't enough evidence, because the peer may have become busy immediately afterward.
 """
 
 LATE_TIMER = 1.0
@@ -79,8 +80,8 @@ class PeerLink:
         hello: The peer's `Hello`.
         inbound: Whether the peer opened the connection.
         our_boot: This process's boot ID.
-        on_silent: Called when a probe times out but the link isn't reset. It should dial the peer,
-            and call `probe_now` if the handshake succeeds.
+        on_silent: Called when a probe times out but the link isn't reset. The callback should dial
+            the peer, and call `probe_now` if the handshake succeeds.
     """
 
     def __init__(
@@ -330,7 +331,7 @@ class PeerLink:
         """Probe this link with a short timeout, because the peer responded on another connection.
 
         Args:
-            has_spare: Whether the peer is using the other connection, which suggests that it
+            has_spare: Whether the peer is using the other connection, which suggests that the peer
                 considers this link closed.
         """
         if (

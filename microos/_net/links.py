@@ -4,16 +4,17 @@
               │ bounded; urgent frames first
               └ dials if there is no link; drops while the outbox is full or the dial backs off
 
-There is one link per pair of processes, which are identified by node ID and boot ID. `handshake.py`
-establishes connections, `peer.py` chooses between duplicate connections, and `link.py` performs the
-I/O.
+There is one link per pair of processes, and each process is identified by its node ID and boot ID.
+`handshake.py` establishes connections, `peer.py` chooses between duplicate connections, and
+`link.py` performs the I/O.
 
 Invalid input, whether from a browser, a port scanner, another cluster or a peer with corrupted
-memory, never reaches other components: it is counted and the connection is closed. If a
+memory, never reaches other components: the error is counted and the connection is closed. If a
 `tls_factory` is given, every connection uses TLS except the CLI's Unix socket.
 
-The number of concurrent inbound handshakes is limited. At the limit, the oldest handshake from the
-busiest source address is dropped, so a connection flood can't lock out other hosts.
+The number of concurrent inbound handshakes is limited. When the limit is reached, the source
+address with the most pending handshakes has its oldest handshake dropped, so a connection flood
+can't lock out other hosts.
 """
 
 from __future__ import annotations
@@ -102,15 +103,17 @@ class LinkManager:
             Raising `RemoteProtocolError` closes the link.
         on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a batch of
             consecutive RPC frames.
-        on_diagnostic: Called with each diagnostic event, after the change that it reports.
+        on_diagnostic: Called with each diagnostic event, after the reported change has taken
+            effect.
         on_error: Called with ("links", exception) after an unexpected exception. Only the affected
             connection is closed.
         on_control: Serves a CLI connection. If None, CLI connections are rejected.
         admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
             accept the peer, or a rejection reason consisting of lowercase letters and underscores.
         on_admission: Handles an admission request from a node that doesn't have the cluster's keys
-            yet, and returns the response. None if the cluster doesn't use join tokens.
-        tls_factory: Creates the TLS session for each connection. None if the cluster has no secret.
+            yet, and returns the response. Pass None if the cluster doesn't use join tokens.
+        tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
+            secret.
     """
 
     me: Callable[[], Hello]
@@ -222,8 +225,8 @@ class LinkManager:
     async def dial(self, address: Address, node_id: NodeId | None, timeout: float) -> DialResult:
         """Open a new connection to find out which node, if any, is listening at an address.
 
-        The new connection becomes the link to that process. If a link already exists, it is kept
-        and probed immediately instead. This method works only while `run` is running.
+        The new connection becomes the link to that process. If a link already exists, the existing
+        link is kept instead and probed immediately. This method requires `run` to be active.
 
         Args:
             address: A numeric address.

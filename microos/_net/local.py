@@ -4,8 +4,9 @@
     $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     for other nodes, or a symlink to the above
     /tmp/microos-UID/LABEL-HOST:PORT             the same, if XDG_RUNTIME_DIR isn't set
 
-LABEL is the hash of the cluster label. The last two directories are private to the user, so the CLI
-can trust the sockets in them. `system.py` additionally checks the peer's credentials.
+LABEL is the hash of the cluster label. The last two directories are accessible only to their owner,
+so the CLI can trust any sockets that it finds there. `system.py` additionally checks the peer's
+credentials.
 """
 
 from __future__ import annotations
@@ -102,8 +103,9 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 def _depth(path: Path) -> float:
     """Return how deeply a node's data directory is nested in the working directory.
 
-    The result is infinity if it is outside the working directory. Embedded nodes listen on random
-    ports, so this is the only way to tell which node belongs to the current project.
+    Returns infinity if the data directory is outside the working directory. Embedded nodes listen
+    on random ports, so the data directory's location is the only way to tell which node belongs to
+    the current project.
     """
     with suppress(OSError, ValueError):
         return len(path.readlink().resolve().relative_to(Path.cwd()).parts)

@@ -1,8 +1,8 @@
 """The interface between a node and its network: datagrams, streams and name resolution.
 
-`_net/system.py` implements it with real sockets under trio, and `testing/_sim/memory_network.py`
-in memory for the simulator. Both pass the same contract tests
-(`tests/net/test_network_contract.py`).
+`_net/system.py` implements the interface with real sockets under trio, and
+`testing/_sim/memory_network.py` provides an in-memory implementation for the simulator. Both pass
+the same contract tests (`tests/net/test_network_contract.py`).
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class ByteStream(Protocol):
     def send_nowait(self, data: bytes) -> int:
         """Send as much as possible without blocking, and return the number of bytes sent.
 
-        This must not be called concurrently with `send_all`. It doesn't raise if the connection is
-        broken.
+        This must not be called concurrently with `send_all`. No exception is raised if the
+        connection is broken.
         """
 
     async def receive_some(self, max_bytes: int) -> bytes:
@@ -75,7 +75,7 @@ class ByteStream(Protocol):
         """Return whether the peer's host has stopped acknowledging our TCP segments.
 
         A busy or suspended peer doesn't count as stalled, because its kernel continues to send ACKs
-        even when its buffers are full.
+        even when the receive buffer is full.
         """
 
     async def aclose(self) -> None:

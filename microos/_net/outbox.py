@@ -3,11 +3,11 @@
     urgent (Raft)  ▶  normal  ▶  bulk (RPC)
 
 The queue is limited in both frame count and total size, with a separate limit for bulk frames. When
-it is full, the newest frame is dropped, because its sender can still react: Raft marks the peer as
-unreachable, and gossip recovers through anti-entropy. Dropping the oldest frame would silently
-break ordered delivery.
+the queue is full, the newest frame is dropped, because the sending component can still handle the
+failure: Raft marks the peer as unreachable, and gossip recovers through anti-entropy. Dropping the
+oldest frame would silently break ordered delivery.
 
-RPC can't recover from a lost frame, so it applies backpressure before it reaches the limit: the
+RPC can't recover from a lost frame, so it applies backpressure before the limit is reached: the
 sender queues one window of frames and then waits for `on_drained`.
 """
 

@@ -1,8 +1,9 @@
 """Per-peer state: the outbox, the link and the dial backoff.
 
-Two processes can end up with two connections to each other, because both dialed simultaneously or
-because one side lost the first connection before the other noticed. Both sides must pick the same
-connection as the link, without ever closing both:
+Two processes can end up with two connections to each other, either because both dialed
+simultaneously or because one side redialed before the other noticed that the first connection had
+been lost. Both sides must pick the same connection as the link, and at least one connection must
+always stay open:
 
 | second connection | result |
 |---|---|
@@ -10,9 +11,9 @@ connection as the link, without ever closing both:
 | dialed by the lower boot ID | It replaces the first, whose dialer sends `Bye(duplicate)`. |
 | dialed by the higher boot ID | It becomes the spare, and the first is probed for liveness. |
 
-The process with the higher boot ID closes the connection that it dialed as soon as it accepts the
-peer's. Until then, both connections remain usable. A connection from a restarted peer, which has a
-new boot ID, replaces all existing connections.
+The process with the higher boot ID closes its outbound connection as soon as it accepts the peer's
+inbound connection. Until then, both connections remain usable. A connection from a restarted peer,
+which has a new boot ID, replaces all existing connections.
 """
 
 from __future__ import annotations

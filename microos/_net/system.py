@@ -1,12 +1,13 @@
 """The real network: non-blocking sockets driven by trio's readiness functions.
 
-This module uses plain sockets rather than trio's for speed. Reading up to 64 datagrams per wake-up
-costs 2.7 µs each, compared with 7.1 µs one at a time, and a plain `sendto` costs a third as much as
-an awaited one (measured on loopback with two shared cores).
+This module uses plain sockets rather than trio's for speed. Reading datagrams in batches of up to
+64 costs 2.7 µs per datagram, compared with 7.1 µs when they are read individually, and a plain
+`sendto` takes a third of the time of trio's async version (measured on loopback with two shared
+cores).
 
     kernel ──readable──▶ wait_readable, once ──▶ recvfrom until empty, ≤ 64 ──▶ one list
 
-Only `resolve` looks up names. Everything else requires numeric addresses, so that an address
+Only `resolve` performs DNS lookups. All other methods require numeric addresses, so that an address
 received from a peer can never block the event loop on DNS.
 """
 
@@ -179,7 +180,10 @@ class SystemStream:
 
 
 class SystemListener:
-    """A listening TCP or Unix socket. A Unix socket accepts only root and the node's own user."""
+    """A listening TCP or Unix socket.
+
+    On a Unix socket, connections are accepted only from root and the user that the node runs as.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock

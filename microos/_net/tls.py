@@ -5,9 +5,10 @@
     data_to_send ◀──────────┘               └◀─ write ◀─ data for the peer
 
 Both sides always present a cluster certificate (`certificates.py`), and there is no option to
-disable verification. The peer must use TLS 1.3 with the ALPN protocol `microos/1`, and its
-certificate must be signed by the CA for one of our keys and contain exactly one name from this
-cluster. `links.py` checks that this name matches the peer's `Hello`. Validity dates aren't checked.
+disable verification. The peer must use TLS 1.3 with the ALPN protocol `microos/1`. Its certificate
+must be signed by a CA derived from one of our cluster keys, and must contain exactly one subject
+alternative name, which must belong to this cluster. `links.py` checks that this name matches the
+peer's `Hello`. Validity dates aren't checked.
 
 After a key rotation, the next handshake uses new SSL contexts.
 
@@ -152,7 +153,7 @@ def _pem_file(data: bytes) -> Iterator[str]:
 class OpenSslSession:
     """One side of a TLS connection, covering both the handshake and application data.
 
-    Whatever the peer sends, the methods raise only their documented exceptions.
+    Methods never raise undocumented exceptions, regardless of what the peer sends.
     """
 
     def __init__(

@@ -2,9 +2,10 @@
 
     start_tls(stream, session) ─▶ handshake ─▶ TlsStream
 
-A `TlsSession` (`tls.py`) implements the protocol without I/O, and this module connects it to the
-underlying stream. As with every `ByteStream`, one task may read while another writes, which is safe
-because a TLS 1.3 read never requires a write. The stream is unusable after a cancelled `send_all`.
+A `TlsSession` (`tls.py`) implements the protocol without I/O, and this module connects the session
+to the underlying stream. As with every `ByteStream`, one task may read while another writes, which
+is safe because a TLS 1.3 read never requires a write. The stream is unusable after a cancelled
+`send_all`.
 """
 
 from __future__ import annotations

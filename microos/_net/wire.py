@@ -1,6 +1,6 @@
 """The wire format of datagrams and frames. All integers are big-endian.
 
-A datagram's payload is one MessagePack array of gossip messages, encrypted or in plaintext:
+A datagram's payload is a single MessagePack array of gossip messages, which may be encrypted:
 
 | offset | size | field |
 |---|---|---|
@@ -31,9 +31,9 @@ A datagram is valid if its magic, version, label hash and tag or CRC are correct
 if its length is within its channel's limit, its CRC is correct, and it is either on a known channel
 or marked as skippable.
 
-Plaintext links need the CRC: without it, a single flipped bit broke log matching in the simulator
-within two seconds. TLS has its own integrity protection, but encrypted links keep the CRC so that
-there is only one frame format.
+The CRC is essential on plaintext links: in simulations without it, a single flipped bit violated
+Raft's Log Matching Property within two seconds. TLS has its own integrity protection, but encrypted
+links keep the CRC so that there is only one frame format.
 """
 
 import struct

@@ -1,9 +1,9 @@
 """Local health awareness: a score for how unreliable this node's own timing is.
 
-A slow node must not mistake its own delays for peer failures. Its score increases when a probe
-fails without even a nack, and when it has to refute a suspicion; probe intervals and timeouts are
-then multiplied by score + 1. Event loop lag sets a lower bound on the score, because late timers
-are the first sign of a stall. With T as the probe interval:
+A slow node must not mistake its own delays for peer failures. The node's score increases whenever a
+probe fails without receiving even a nack, and whenever the node has to refute a suspicion. Probe
+intervals and timeouts are multiplied by (score + 1). Event loop lag sets a lower bound on the
+score, because late timers are the first sign of a stall. With T as the probe interval:
 
     effective score = max(score, min(7, floor(4 · lag / T)))
 

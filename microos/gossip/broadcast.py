@@ -1,13 +1,13 @@
 """The transmit-limited queue of updates to piggyback on packets.
 
 Each node retransmits an update a fixed number of times and then drops it. With 3·ceil(log2(n + 1))
-transmissions per node, an update reaches every member in 99.9% of runs even at 20% packet loss.
-Digest-based anti-entropy repairs the rest.
+transmissions per node, an update reaches every member in 99.9% of runs, even with 20% packet loss.
+Digest-based anti-entropy delivers any updates that were missed.
 
     tier (transmissions)  0: [big … small]  1: [big … small]  …
                           └── lowest tier first, largest item that still fits ──▶ packet
 
-A newer update replaces the queued one about the same subject, so the queue length is bounded by
+A newer update replaces any queued update about the same subject, so the queue length is bounded by
 the size of the member table. Items are never split across packets.
 
 Source: SWIM §4.1; memberlist, queue.go.

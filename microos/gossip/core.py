@@ -1,7 +1,8 @@
 """Cluster membership: SWIM with Lifeguard as a sans-I/O core.
 
 Probes detect failures, gossip disseminates updates, and anti-entropy repairs what gossip missed.
-Messages, driver results and the time go in, and effects come out:
+The core takes messages, driver results and the current time as input, and produces effects as
+output:
 
     datagrams ─┐                            ┌─▶ persist    the member file, first
     links     ─┼▶ receive ┐        ┌ take ──┼─▶ datagrams  pings, acks, updates
@@ -14,8 +15,9 @@ A failure is detected and confirmed as follows:
     probe fails ─▶ suspect ─▶ six verifiers probe in parallel ─▶ confirmations ─▶ dead
                       └─▶ the suspect is notified first and refutes: alive(i + 1)
 
-After a stall, a node discards its pending probes, because their timeouts only measured its own
-delay. It doesn't suspect any peer until it has drained the packets that queued up in its socket.
+After a stall, a node discards its pending probes, because any timeouts would reflect the stall
+rather than a peer failure. The node doesn't suspect any peer until it has processed the backlog of
+packets in its socket buffer.
 
 Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard"
 (arXiv:1707.00788); hashicorp/memberlist and serf; ringpop's heal by reincarnation.
@@ -76,7 +78,8 @@ NOTICE_INTERVAL = 1.0
 STALL_RATIO = 0.5
 """How late a timer may fire, as a fraction of the probe interval.
 
-After a longer delay, the node considers itself to have stalled and discards its pending probes.
+If a timer fires later than this, the node assumes that it was stalled and discards its pending
+probes.
 """
 
 
@@ -255,8 +258,8 @@ class Gossip:
     ) -> None:
         """Join the cluster through the seeds at `addresses`, or rejoin it after leaving.
 
-        Each seed is retried indefinitely, as long as no live member is known at its address. The
-        addresses in `removed` are dropped from the seed list.
+        Each seed is retried indefinitely, for as long as there is no known live member at that
+        address. The addresses in `removed` are dropped from the seed list.
         """
         if self._state.has_left:
             self._leaving.cancel()

@@ -150,7 +150,7 @@ class DigestRepaired(msgspec.Struct, frozen=True, gc=False):
 
 
 class JoinRejected(msgspec.Struct, frozen=True, gc=False):
-    """A peer rejected this node's join request. Repeats of the same rejection aren't reported."""
+    """A peer rejected this node's join request. Duplicate rejections aren't reported."""
 
     _logged_as = ("warning", "join_rejected")
 

@@ -1,9 +1,9 @@
 """Anti-entropy: an 8-byte digest of the member table, and when to repair a mismatch.
 
 The digest is the XOR of one hash per member, so it is independent of order and can be updated in
-O(1). Every ping and ack carries it. If two nodes' digests keep differing, they compare sixteen
-bucket digests over their link and then exchange the records in the buckets that differ. A member's
-bucket is the low four bits of the xxh64 of its node ID.
+O(1). Every ping and ack includes the sender's digest. If a mismatch persists, the two nodes compare
+sixteen per-bucket digests over their link, and then exchange the records in the mismatched buckets.
+Members are assigned to buckets by the low four bits of their node ID's xxh64 hash.
 
     digests differ twice ──▶ BucketDigests ──▶ BucketRecords ──▶ BucketRecords in return
 

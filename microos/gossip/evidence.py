@@ -7,9 +7,10 @@ while its host is still up. The node investigates immediately with a ping and fr
                       └─ timed out ▶ redial after 50 and 150 ms (a SYN may have been lost)
                       └─ accepted by the same process ▶ no accusation
 
-A node that is verifying another node's suspicion needs only one refused connection. A firewall that
-rejects connections can make a live process look dead, so two nodes must report refused connections
-before a member is declared dead, and the suspect is notified first so that it can refute.
+When a node is verifying a suspicion raised by another node, a single refused connection is
+sufficient. A firewall that rejects connections can make a live process look dead, so two nodes must
+report refused connections before a member is declared dead, and the suspect is notified first so
+that it can refute the suspicion.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class FailureEvidence(msgspec.Struct):
     needed: int
     """The number of refused connections required to suspect the process."""
     opened: float
-    """When the investigation started. It can be restarted after one probe interval."""
+    """When the investigation started. A new investigation may start one probe interval later."""
     refused_count: int = 0
     last: float = float("-inf")
     """The time of the last refused connection that was counted."""

@@ -1,9 +1,10 @@
 """Member table synchronization: a full push/pull on join, or only the buckets that differ.
 
-Records of live members are applied like any other update. A record that marks a member as dead only
-triggers a probe, because the sender may itself have been partitioned from that member. If the
-peer's table lists several of our live members as dead, a partition is healing, so those members are
-notified first to give them a chance to refute:
+Records of live members are applied like any other update. A record that marks a member as dead
+isn't applied directly but triggers a probe, because the sender may itself have been partitioned
+from that member. If the peer's table lists several members as dead that we consider alive, a
+partition is probably healing, so those members are notified first and given a chance to refute the
+report:
 
     partition heals ──▶ DeadNotice to each accused member ──▶ each increments its incarnation
                     └── 1 s ──▶ merge again, probing the members that haven't refuted
@@ -217,8 +218,8 @@ class StateExchange:
         """If several members are reported dead, notify them so that they can refute the report.
 
         Returns:
-            The records to verify now: either the only disputed record, or the records of members
-            that have already had time to refute.
+            The records to verify immediately. A single disputed record is returned right away. If
+            there are several, each is returned once its member has had time to refute it.
         """
         due: list[DeadUpdate] = []
         has_notified = False

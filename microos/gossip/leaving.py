@@ -1,6 +1,6 @@
 """Graceful leave: announce the departure to a few members and wait for their acknowledgement.
 
-Each announcement is piggybacked on a ping, so the ack confirms its receipt.
+Each announcement is piggybacked on a ping, so an ack confirms that the announcement was received.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class GracefulLeave:
     def start(self, now: float) -> None:
         """Announce the departure to up to three live members, and to some departed members.
 
-        When the whole cluster shuts down, members that have just announced their own departure may
-        still be waiting for our ack.
+        Departed members are included because, when the whole cluster shuts down, they may still be
+        waiting for our ack.
         """
         peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}

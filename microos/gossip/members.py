@@ -3,13 +3,14 @@
     rule   an update is a pair (incarnation, rank), ranked alive < suspect < dead < left;
            the greater pair wins, and an equal or smaller one is dropped
 
-Taking the maximum is commutative, associative and idempotent, so tables converge however updates
-are reordered or duplicated. What a member announces about itself (address, labels and record) is
-its *content*. Content has its own incarnation, so that it isn't discarded when an accusation
-overtakes the member's `AliveUpdate`.
+Taking the maximum is commutative, associative and idempotent, so tables converge even if updates
+are reordered or duplicated. The data that a member announces about itself (address, labels and
+record) is called its *content*. The content's incarnation is tracked separately, so that new
+content isn't discarded when an accusation arrives before the member's `AliveUpdate`.
 
 The table also maintains derived data: an index by boot ID, the digest, and a ring of the live
-members ordered by the xxh64 of their node IDs. Each member monitors its two successors in the ring.
+members ordered by the xxh64 hash of their node IDs. Each member monitors its two successors in the
+ring.
 
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
 """
@@ -28,22 +29,23 @@ MEMBERS_MAX = 8192
 """Maximum size of the member table, including tombstones. Further members are ignored."""
 
 SAVED_MAX = 2048
-"""Maximum number of members in the member file. The earliest discovered take priority."""
+"""Maximum number of members in the member file. Members discovered first take priority."""
 
 INCARNATION_MAX = 1 << 42
 """The highest plausible incarnation.
 
-Incarnations start at the Unix time in milliseconds, so only a faulty node exceeds this value before
-the year 2109.
+Incarnations are initialized to the Unix time in milliseconds, so a correct node won't exceed this
+value until the year 2109.
 """
 
 VERSION_MAX = 1 << 32
 """The highest plausible user state version. Only a faulty node exceeds it."""
 
 INCREASE_MAX = 1 << 20
-"""The largest plausible increase of an incarnation or version that exceeds its maximum.
+"""The largest plausible increase for an incarnation or version number.
 
-Larger increases, called leaps, are rate-limited.
+This applies only to values above `INCARNATION_MAX` or `VERSION_MAX`. Larger increases, called
+leaps, are rate-limited.
 """
 
 CLIENT = "client"
@@ -52,7 +54,8 @@ CLIENT = "client"
 OBSERVER = "observer"
 """The label that marks a node that never joins the Raft group (`raft.observer`).
 
-It is a label rather than a user state so that it arrives with the member's first announcement.
+Using a label rather than user state ensures that peers learn this from the member's first
+announcement.
 """
 
 

@@ -259,8 +259,8 @@ class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False)
 class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     """A fallback probe that is sent over TCP.
 
-    If `seq` is 0, the message only serves to open a connection to a monitored member, so that a
-    crash is detected as soon as the connection breaks.
+    If `seq` is 0, the message's sole purpose is to open a connection to a monitored member, so that
+    a crash is detected as soon as the connection breaks.
     """
 
     seq: U64

@@ -2,7 +2,7 @@
 
 Messages sent to the same address in one step are coalesced into packets, and queued updates are
 piggybacked in the remaining space. A packet never exceeds `datagram_size`, including its header and
-trailer. Messages are never fragmented; larger data goes over links.
+trailer. Messages are never fragmented; larger payloads are sent over links.
 """
 
 import msgspec
@@ -34,7 +34,7 @@ class GossipEffects(msgspec.Struct, frozen=True):
     datagrams: tuple[tuple[Address, bytes], ...]
     """Destinations and payloads, without the packet header and trailer."""
     streams: tuple[tuple[NodeId, LinkMessage], ...]
-    """Messages to send over links. The driver dials a node if it has no link to it."""
+    """Messages to send over links. The driver dials the destination if no link exists."""
     dials: tuple[DialRequest, ...]
     diagnostics: tuple[GossipDiagnostic, ...]
 

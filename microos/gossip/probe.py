@@ -1,9 +1,9 @@
 """Probe scheduling and timeouts.
 
 A node sends one direct probe per protocol period, cycling through its two successors in the ring
-(its *monitored* members) and the next member in shuffled round-robin order. Every member is thus
-also probed by two fixed nodes, which bounds the time between probes even for an unlucky shuffle
-(2.5 T instead of 4.2 T at the 99th percentile).
+(its *monitored* members) and the next member in shuffled round-robin order. Every member is
+therefore probed regularly by its two predecessors, which bounds the time between probes regardless
+of the shuffle order (2.5 T instead of 4.2 T at the 99th percentile).
 
     Ping ──── t·(score+1) ────▶ PingReq to 3, TCP fallback ──────▶ verdict
          └──────────────── clamp(2t, T/2, T)·(score+1) ─────────────────┘
@@ -26,7 +26,10 @@ from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
 SAMPLES_MIN = 3
-"""Minimum number of RTT samples for an adaptive timeout. Until then, the maximum is used."""
+"""Minimum number of RTT samples required for an adaptive timeout.
+
+With fewer samples, `probe_timeout_max` is used.
+"""
 
 
 class RoundTrips:
@@ -66,7 +69,10 @@ def verdict_after(wait: float, settings: GossipSettings) -> float:
 
 
 class ProbePurpose(IntEnum):
-    """Why a member is being probed. A pending probe can be upgraded to a higher value."""
+    """Why a member is being probed.
+
+    A pending probe can be upgraded to a purpose with a higher value.
+    """
 
     PERIODIC = 0
     VERIFY = 1

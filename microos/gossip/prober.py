@@ -69,9 +69,9 @@ class Prober:
         self.probes: dict[int, PendingProbe] = {}
         self.probing: dict[NodeId, int] = {}
         self.pinged: dict[int, tuple[BootId, float]] = {}
-        """(target, send time) by sequence number.
+        """Maps each ping's sequence number to its target and send time.
 
-        Entries outlive their probe, so that late acks still yield round-trip times.
+        Entries are retained after the probe ends, so that late acks still provide RTT samples.
         """
         self.round_trips: dict[BootId, RoundTrips] = {}
         self.relays: dict[int, RelayedProbe] = {}

@@ -1,14 +1,14 @@
 """The reconnect schedule for seeds and dead members.
 
-While no live member is known at a seed address, the node dials it: immediately, then with
-exponential backoff from 0.2 s to 1 s for a minute, and every `reconnect_interval` from then on.
-This handles seeds that start at the same time, seeds that restart at the same address, and a
-cluster that has lost all of its seeds.
+A node keeps dialing each seed address at which there is no known live member. The first attempt is
+immediate. Retries use exponential backoff from 0.2 s to 1 s during the first minute, and then occur
+every `reconnect_interval`. This handles seeds that start at the same time, seeds that restart at
+the same address, and a cluster that has lost all of its seeds.
 
-Once per interval, each node pings a dead member with probability dead / alive, so every dead
-member receives about one ping per interval regardless of the cluster size. Without these pings, a
-partition would never heal, as happens in memberlist, which forgets dead members after 30 s
-(metallb#589).
+Once per interval, each node pings a dead member with a probability equal to the ratio of dead to
+live members, so every dead member receives about one ping per interval regardless of the cluster
+size. Without these pings, a partition would never heal. This is a known problem in memberlist,
+which forgets dead members after 30 s (metallb#589).
 """
 
 from __future__ import annotations

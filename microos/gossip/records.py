@@ -1,8 +1,8 @@
 """Fetches member records that are too large to fit in a UDP packet.
 
 An `AliveUpdate` carries the hash and size of the member's record. A node that lacks the record
-requests it over TCP from the peer that forwarded the update, and falls back to the record's owner
-only if that fails, so the owner doesn't have to serve the whole cluster. Only one chunk is in
+requests it over TCP from the peer that forwarded the update, and contacts the record's owner only
+if that request fails. This spares the owner from serving the whole cluster. Only one chunk is in
 flight at a time. The previous record remains in use until the new one is complete and its hash has
 been verified.
 """
@@ -107,12 +107,12 @@ class RecordFetcher:
     def _has_room(self, size: int, now: float) -> bool:
         """Return whether a record of `size` bytes fits in the memory budget.
 
-        If the budget is exhausted, the records of departed members are evicted first. They are
-        fetched again if those members rejoin.
+        If the budget is exhausted, the records of departed members are evicted first. Evicted
+        records are fetched again if those members rejoin.
 
         Cost:
             O(1), plus an O(members) eviction. Evictions are rate-limited because thousands of
-            forged members may be waiting for room.
+            forged members may be waiting for space.
         """
         table = self._state.table
         room = limits.RECORDS_TOTAL - size - self._reserved

@@ -83,7 +83,7 @@ class AnnouncementSigner(Protocol):
 def signed_part(update: AliveUpdate | UserState) -> bytes:
     """Return the bytes that an announcement's signature covers.
 
-    The member record is covered only through its hash.
+    The signature covers the member record's hash rather than the record itself.
     """
     bare = replace(update, signature=b"")
     return encode(replace(bare, inline_record=b"") if isinstance(bare, AliveUpdate) else bare)
@@ -358,8 +358,8 @@ class GossipState:
     def save_soon(self, now: float) -> None:
         """Schedule a write of the member file.
 
-        The first write that lists other members isn't delayed, because a node that restarts without
-        seeds relies on that list to find its cluster.
+        The file is written immediately the first time that it includes other members, because a
+        node that restarts without seeds relies on the file to find its cluster.
         """
         wait = PERSIST_INTERVAL if self.has_saved_others else 0.0
         if self.timers.due_at(("persist", "")) is None:

@@ -1,8 +1,9 @@
 """The suspicion timeout: how long a suspect has to refute before it is declared dead.
 
-A failed probe proves little, because the prober itself may be slow. A suspect therefore gets time
-to refute, and that time shrinks as *other* members confirm the suspicion, from `ceiling` with a
-single accuser to `base` with the `expected` number of confirmations.
+A failed probe is weak evidence, because the probing node may itself be slow. The suspect is
+therefore given time to refute the suspicion. This timeout decreases as *other* members confirm the
+suspicion, from `ceiling` when there is a single accuser to `base` once the `expected` number of
+confirmations have arrived.
 
     timeout
     ceiling ┤●
@@ -12,9 +13,10 @@ single accuser to `base` with the `expected` number of confirmations.
             └┬──┬───┬────┬──────▶ confirmations
              0  1   2    expected
 
-A refused connection is stronger evidence, because it shows that the host is up and the process
-isn't. One such accusation cuts the timeout to `base`. With `refused_needed` of them from distinct
-accusers, the suspect is declared dead unless it refutes within `refused_wait`.
+A refused connection is stronger evidence, because it shows that the host is up but the process
+isn't running. A single report of a refused connection reduces the timeout to `base`. Once
+`refused_needed` distinct accusers have reported one, the suspect is declared dead unless it refutes
+the suspicion within `refused_wait`.
 
 Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More
 Accurate Failure Detection" (arXiv:1707.00788), LHA-Suspicion.
@@ -129,8 +131,8 @@ class Suspicion(msgspec.Struct):
         """When the member will be declared dead unless it refutes the suspicion.
 
         The timeout is always measured from `since`, so a burst of confirmations or refused
-        connections can move the deadline into the past. An ack from the suspect cancels the effect
-        of refused connections.
+        connections can move the deadline into the past. An ack from the suspect causes any refused
+        connections to be disregarded.
         """
         wait = timeout(
             self.confirmations, expected=self.expected, base=self.base, ceiling=self.ceiling

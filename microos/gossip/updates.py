@@ -83,8 +83,7 @@ class UpdateHandler:
         """Return whether an update is authentic, verifying the signature of a new announcement.
 
         Accusations aren't signed, because a live member can simply refute them. Stale announcements
-        have no effect, so their signatures aren't checked, and each signature is verified only
-        once.
+        have no effect and aren't verified, so each signature is verified at most once.
         """
         signer, table = self._state.signer, self._state.table
         if signer is None or not isinstance(update, AliveUpdate | UserState):
@@ -418,9 +417,10 @@ class UpdateHandler:
     def _is_doubtful(self, update: DeadUpdate, now: float) -> bool:
         """Return whether a death report may come from the other side of a network partition.
 
-        A member that times out is under suspicion for several seconds before it is declared dead.
-        That is long enough for the suspicion to reach every node that isn't partitioned from the
-        accusers.
+        An unresponsive member is suspected for several seconds before it is declared dead, which is
+        long enough for the suspicion to reach every node that can communicate with the accusers. A
+        death report is therefore doubtful if this node learned of the suspicion only recently, or
+        not at all.
         """
         entry = self._state.table.entries.get(update.node_id)
         if entry is None or not entry.is_live or update.evidence is EvidenceKind.REFUSED:
@@ -562,11 +562,11 @@ def _clamp_number(
     *,
     always: bool = False,
 ) -> int:
-    """Return the incarnation or version with which to apply an update.
+    """Return the incarnation or version number to use when applying an update.
 
-    After one implausibly large increase, further ones are treated as stale for `LEAP_INTERVAL`.
-    Otherwise, a flood of them could exhaust a member's number range or keep two member tables from
-    converging for a long time.
+    After one implausibly large jump, subsequent jumps are treated as stale for `LEAP_INTERVAL`
+    seconds. Otherwise, a flood of such updates could exhaust a member's incarnation space or
+    significantly delay convergence of the member tables.
 
     Args:
         known: The current incarnation or version.

@@ -3,16 +3,17 @@
 The leader calls `next_action` periodically, and no state is kept between calls. The first rule
 that applies wins:
 
-1. A leader that is leaving or no longer eligible transfers leadership, as does a leader that can't
-   reach a member which gossip reports as alive.
+1. The leader transfers leadership if it is leaving, is no longer eligible, or can't reach a member
+   that gossip reports as alive.
 2. Live nodes outside the Raft group are added as learners until there are `log_replicas` log
-   replicas. The rest are observers, which stream state from a replica. If nearly all replicas are
-   shutting down, observers are promoted to learners even beyond that limit.
+   replicas. The remaining nodes are observers, which receive a stream of state updates from a
+   replica. If nearly all replicas are shutting down, observers are promoted to learners even beyond
+   that limit.
 3. Learners that have left or been dead for `dead_after` are removed, as are surplus learners.
 4. Voters that have left are replaced or removed immediately, even if only one voter remains. Voters
-   that have been dead for `dead_after` are replaced by caught-up learners. Without a replacement, a
-   dead voter is retained unless removing it improves fault tolerance (two dead out of five), so
-   failures alone never shrink a group of three voters to one.
+   that have been dead for `dead_after` are replaced by caught-up learners. If no replacement is
+   available, a dead voter is retained unless removing it improves fault tolerance (for example,
+   when two of five voters are dead), so failures alone never shrink a group of three voters to one.
 5. Learners are promoted until there are 1, 3 or 5 voters, depending on the cluster size.
 6. Surplus voters are demoted to learners after nodes have left.
 7. A voter is swapped for a more suitable learner.
@@ -21,13 +22,13 @@ Rules 5 to 7 apply only after a stabilization period. Each rule yields a single 
 is proposed only if a majority of the resulting voters is live and caught up, so that the group can
 always commit the next change.
 
-A stopped node is expected to restart with its data, so it remains a voter, as it would during a
-brief outage. It is replaced only if the other voters can't form a quorum without it.
+A stopped node is expected to restart with its data, so it is treated as temporarily unavailable and
+remains a voter. It is replaced only if the other voters can't form a quorum without it.
 
 Nodes with a data directory are preferred as voters, because in-memory nodes lose their vote and
-their log when their process exits. As soon as one voter has a data directory, in-memory nodes are
-no longer eligible. Ties are broken in favor of nodes that aren't shutting down, then nodes in a
-different region, zone and host from the other voters, and finally the longest uptime.
+their log when their process exits. As soon as any voter has a data directory, in-memory nodes are
+no longer eligible. Ties are broken in favor of nodes that aren't shutting down, then nodes that
+don't share a region, zone or host with the other voters, and finally nodes with the longest uptime.
 
 Source: Ongaro, dissertation, §4.2.1 (catching up), §4.4; HashiCorp's raft-autopilot for
 dead server cleanup and the stabilization time.

@@ -1,9 +1,9 @@
 """Cluster bootstrap: the seed nodes agree on exactly one new cluster.
 
-Every node is configured with the same seed addresses. Sorted, these are the *acceptors*, each
-represented by whichever node listens at that address. They run single-decree Paxos to choose the
-cluster's ID and initial voters. Any two majorities of a fixed list share an acceptor, which
-remembers the value.
+Every node is configured with the same seed addresses. The sorted addresses form the list of
+*acceptors*, each represented by whichever node is listening at that address. The acceptors run
+single-decree Paxos to choose the cluster's ID and initial voters. Because the list is fixed, any
+two majorities have at least one acceptor in common, so a chosen value is never lost.
 
     proposer                               every acceptor
       Prepare(ballot) ───────────────────▶ persist the promise, then
@@ -12,11 +12,11 @@ remembers the value.
       ◀───────────────────────── Accepted
       chosen by a majority: broadcast Chosen(cluster)
 
-The first live acceptor in the list proposes once a majority has been reachable for `quiet`
-seconds, unless it discovers an existing cluster, and each subsequent acceptor waits `RANK_DELAY`
-longer. These delays only avoid dueling proposers; safety doesn't depend on them. An acceptor that
-has made a promise but never learns the result proposes with a higher ballot, so a proposer that
-crashes halfway can't block the bootstrap.
+Unless it discovers an existing cluster, the first live acceptor in the list makes a proposal once a
+majority has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
+`RANK_DELAY`. These delays reduce the chance of dueling proposers, but aren't required for safety.
+An acceptor that has made a promise but never learns the result starts a new round with a higher
+ballot, so a proposer that crashes mid-round can't block the bootstrap.
 
 An acceptor that loses its disk during the bootstrap may break its promise, so the seeds must keep
 their disks until it completes.
@@ -211,7 +211,7 @@ class _PaxosRound(msgspec.Struct):
 class Bootstrap:
     """The bootstrap state machine of one node.
 
-    Acceptors both vote and propose, while other nodes only wait for the result.
+    Acceptors both vote and propose, while other nodes just wait for the result.
     """
 
     def __init__(
@@ -230,9 +230,9 @@ class Bootstrap:
 
         Args:
             me: This node's ID.
-            acceptor: The acceptor that this node represents, or None to only wait for the result.
+            acceptor: The acceptor that this node represents, or None if it isn't an acceptor.
             acceptors: The seed addresses, which must be the same on every node but may be in any
-                order. If empty, the node only waits for the result.
+                order. If empty, the node waits for the result without participating.
             state: The state persisted before the restart, if any.
             settings: Supplies `quiet` and `voters`.
             random: Source of the jitter between rounds.
@@ -443,7 +443,7 @@ class Bootstrap:
         """Start phase 2 once a majority of the acceptors has promised.
 
         The proposer must propose the accepted value with the highest ballot, because that value may
-        already have been chosen. If no value has been accepted, it proposes a new cluster.
+        already have been chosen. If no value has been accepted, a new cluster is proposed.
         """
         round = self._round
         assert round is not None

@@ -3,13 +3,14 @@
     entry ─▶ deduplication (sessions.py) ─▶ target machine ─▶ result, cached until acknowledged
           ─▶ sessions that ended ─▶ every machine, in numerical order, at the same index
 
-The state is a pure function of the log: the same entries produce the same state, results and
-events on every member, however they are batched. That is why an invalid command returns
-`CommandRejected` instead of raising, and why results never quote a library's error messages.
+The state is a pure function of the log: the same entries produce the same state, results and events
+on every member, regardless of how the entries are batched. That is why an invalid command returns
+`CommandRejected` instead of raising, and why results never include error messages from libraries.
 
 A snapshot is a list of chunks, each a MessagePack array (machine, version, payload) of at most
-`limits.SNAPSHOT_CHUNK` bytes. Concatenating a state machine's payloads yields its serialized state.
-The chunks of the system state machine come first and include the snapshot's Raft log position.
+`limits.SNAPSHOT_CHUNK` bytes. A state machine's serialized state is the concatenation of its
+payloads. The chunks of the system state machine come first and include the snapshot's Raft log
+position.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,8 +1,9 @@
 """Raft membership changes, as pure functions on immutable configurations.
 
-A single-node change alters at most one voter, so every old majority overlaps every new one. A
-change to several nodes uses joint consensus, in which both the old and the new voters must agree.
-The leader leaves the joint configuration as soon as it has been applied.
+A single-node change alters at most one voter, so any majority of the old voters overlaps any
+majority of the new voters. A change to several nodes uses joint consensus, in which both the old
+and the new voters must agree. Once the joint configuration has been applied, the leader immediately
+transitions out of it.
 
     voters a b c ──{add d, remove a}──▶ voters b c d + outgoing a b c ──leave──▶ voters b c d
 
@@ -55,8 +56,7 @@ def apply_change(configuration: Configuration, change: ConfigurationChange) -> C
 
     Args:
         configuration: The latest configuration in the log.
-        change: A change that `rejection_reason` has accepted. An empty change leaves the joint
-            configuration.
+        change: A change that `rejection_reason` has accepted. An empty change ends joint consensus.
     """
     assert not rejection_reason(configuration, change)
     items = len(change.add_voters) + len(change.add_learners) + len(change.remove)
@@ -66,7 +66,10 @@ def apply_change(configuration: Configuration, change: ConfigurationChange) -> C
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """Return the configuration that ends joint consensus. A non-joint one is unchanged."""
+    """Return the configuration that ends joint consensus.
+
+    A configuration that isn't joint is returned unchanged.
+    """
     return Configuration(
         voters=configuration.voters,
         learners=tuple(sorted({*configuration.learners, *configuration.learners_next})),

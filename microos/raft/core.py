@@ -4,16 +4,16 @@
     wake ────┼─▶ Raft ─▶ take() ─┼▶ messages ──▶ peers                     ├─▶ receive
     propose ─┘                   └▶ committed ─▶ machines ──EntriesApplied─┘
 
-The core never blocks. It emits each write immediately, so several batches can be in flight. A
-message that makes a *promise* (a vote, an acknowledgement or a candidacy) is held back until the
-state it depends on is durable. All other messages are sent right away, which lets the leader
-replicate entries in parallel with writing them to its own disk.
+The core never blocks. It emits storage writes without waiting for earlier writes to complete, so
+several batches can be in flight. A message that makes a *promise* (a vote, an acknowledgement or a
+candidacy) is held back until the state it depends on is durable. All other messages are sent right
+away, which lets the leader replicate entries in parallel with writing them to its own disk.
 
-Appends are built in `take()`, so each turn produces one storage batch, one append per follower and
-one heartbeat round for all of its reads.
+Append requests are built in `take()`, so the work of a turn is coalesced into one storage batch,
+typically one append per follower, and a single heartbeat round shared by all reads.
 
-This module owns the term, role and commit index, and dispatches messages. Its helpers don't depend
-on it:
+This module owns the term, role and commit index, and dispatches messages. The rest is delegated to
+helper modules, none of which depend on this module:
 
     election.py        timeouts, the rules for granting votes, and vote counting
     leadership.py      the leader's state; replication.py tracks its followers
@@ -28,12 +28,13 @@ used only for timeouts and for the initial read request number.
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). The rules and their order follow
 the production-proven etcd-io/raft (raft.go, log.go), with three exceptions:
 
-- A candidate requests votes only once its own vote is durable. Otherwise, a response to a request
-  from before a restart could elect a member that has since lost entries.
-- A member accepts a snapshot even if it isn't in the snapshot's configuration, because it may have
-  been added after the leader took that snapshot.
-- A configuration takes effect as soon as it is in the log (dissertation §4.1). etcd waits until it
-  is applied, so a voter that missed the commit of a removal still needs the removed member's vote.
+- A candidate requests votes only once its own vote is durable. Otherwise, a delayed response to a
+  request sent before a restart could elect a member that has since lost log entries.
+- A member accepts a snapshot even if the snapshot's configuration doesn't include that member,
+  because the member may have been added after the snapshot was taken.
+- A configuration takes effect as soon as it is appended to the log (dissertation §4.1). In etcd, it
+  takes effect only once applied, so a voter that hasn't learned that a removal was committed still
+  needs the removed member's vote.
 """
 
 import math
@@ -112,11 +113,12 @@ LOG_TIME_LEAP = 1 << 52
 LATE_WAKE_RATIO = 0.25
 """How late a timer may fire, as a fraction of the election timeout.
 
-A longer delay means that this member was itself stalled, so it doesn't start an election.
+If a timer fires later than this, the member assumes that it was itself stalled and doesn't start an
+election.
 """
 
 DISK_STALL_RATIO = 0.5
-"""How long a write may take, as a fraction of the election timeout, before the disk is stalled.
+"""The write latency threshold for a disk stall, as a fraction of the election timeout.
 
 A member with a stalled disk doesn't start elections, and transfers leadership if it is the leader.
 """
@@ -217,8 +219,9 @@ class Raft:
     def wake(self, now: float) -> None:
         """Handle expired timers.
 
-        Calling this early is harmless. If it is called much too late, this member was probably
-        stalled, so it neither starts an election nor marks peers as unresponsive.
+        It is safe to call this method early. A call long after the deadline suggests that this
+        member was stalled, in which case the member neither starts an election nor marks peers as
+        unresponsive.
         """
         late = now - self.deadline
         self._now = max(self._now, now)
@@ -289,7 +292,7 @@ class Raft:
     ) -> ProposalAppended | ProposalDropped | ProposalRejected:
         """Propose a membership change.
 
-        Only the leader accepts changes, and only one at a time. A change that affects several nodes
+        Changes must be proposed on the leader, one at a time. A change that affects several nodes
         uses joint consensus, and the leader leaves the joint configuration automatically.
         """
         self._now = max(self._now, now)
@@ -304,8 +307,9 @@ class Raft:
     def read(self, context: int, now: float) -> None:
         """Request the read index for a linearizable read.
 
-        Once that index is applied, the read sees every write acknowledged before this call. The
-        result appears in `RaftEffects.reads` or `RaftEffects.dropped` within the election timeout.
+        Once the read index has been applied, the local state reflects every write that was
+        acknowledged before this call. The result appears in `RaftEffects.reads` or
+        `RaftEffects.dropped` within the election timeout.
 
         Args:
             context: A number that is unique among this member's outstanding reads.
@@ -336,7 +340,7 @@ class Raft:
     def forget_leader(self, now: float) -> None:
         """Forget the current leader, so that this follower grants pre-votes to other members.
 
-        The next message from the leader reverses this.
+        The follower recognizes the leader again as soon as it receives another message from it.
         """
         self._now = max(self._now, now)
         if self.role is ElectionRole.FOLLOWER:
@@ -391,7 +395,7 @@ class Raft:
     def own_term_committed(self) -> bool:
         """Whether an entry from the current term is committed.
 
-        Until then, a new leader's commit index may be stale.
+        A new leader's commit index may be stale until it has committed such an entry.
         """
         return self.log.term(self.commit) == self.term
 
@@ -467,11 +471,11 @@ class Raft:
     def _may_lead(self, node_id: NodeId) -> bool:
         """Return whether the node is a voter or may be needed to commit its own removal.
 
-        If a removed voter is the only member that has the entry removing it, no other member can
-        win an election (§4.2.2).
+        A removed voter may be the only member whose log contains the removal entry, in which case
+        no other member can win an election (§4.2.2).
 
-        Commit indexes are accepted only from nodes that pass this check. Newly added voters pass it
-        too, because the configuration that added them precedes every entry they commit.
+        Commit indexes are accepted only from nodes that pass this check. Newly added voters also
+        qualify, because the configuration that added them precedes every entry they commit.
         """
         return self._is_voter(node_id) or any(
             configurations.is_voter(configuration, node_id)
@@ -482,7 +486,7 @@ class Raft:
         """Return whether to ignore a message's higher term because it may be bogus.
 
         A member that was offline may not know about recently added voters, so it accepts leader
-        messages and vote requests from unknown nodes, but only while it has no active leader. All
+        messages and vote requests from unknown nodes, provided that it has no active leader. All
         other messages must come from a known member.
         """
         if isinstance(
@@ -496,7 +500,7 @@ class Raft:
         """Adopt a higher term, unless the message belongs to a pre-vote.
 
         Large term increases are rate-limited to one step per second. That way, a flood of bogus
-        messages can neither exhaust the term numbers nor push one member's term far beyond the rest
+        messages can neither exhaust the term space nor push one member's term far beyond the rest
         of the group, while a member that is far behind still catches up.
 
         Returns:
@@ -720,7 +724,8 @@ class Raft:
     def _commit_if_matching(self, commit: Index, term: Term, sender: NodeId) -> None:
         """Adopt another voter's commit index if our entry at that index has the same term.
 
-        This is how a removed member learns that its removal is committed, and stops campaigning.
+        This lets a removed member learn that its removal has been committed, so that it stops
+        campaigning.
         """
         if self.role is ElectionRole.LEADER or not term or self.log.term(commit) != term:
             return
@@ -938,10 +943,10 @@ class Raft:
     def _check_stall(self) -> None:
         """Report a stalled disk, and give up leadership if this member is the leader.
 
-        Heartbeats don't touch the disk, so a leader that can no longer commit would otherwise
+        Heartbeats don't require disk writes, so a leader that can no longer commit would otherwise
         remain leader indefinitely (hashicorp/raft#503). The leader first attempts a leadership
-        transfer, and steps down once the stall has lasted twice the threshold. A sole voter remains
-        leader because no other member could replace it.
+        transfer, and steps down once the stall has lasted twice as long as the stall threshold. A
+        sole voter remains leader because no other member could replace it.
         """
         if not self._writes.is_stalled(self._now):
             return

@@ -96,7 +96,7 @@ class LogCompacted(msgspec.Struct, frozen=True):
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True):
-    """The Raft configuration changed. It may still be rolled back until it is committed."""
+    """The Raft configuration changed. The change may be rolled back until it is committed."""
 
     _logged_as = ("info", "configuration_changed")
 

@@ -31,7 +31,7 @@ class RaftEffects(msgspec.Struct):
     """The effects of one turn. The messages can be sent without waiting for `persist`."""
 
     persist: PersistBatch | None = None
-    """A batch to write after all earlier ones. The driver reports `BatchPersisted` when done."""
+    """The next batch to write. The driver reports `BatchPersisted` once the batch is durable."""
     messages: list[tuple[NodeId, Message]] = []
     """Messages to send immediately."""
     committed: tuple[RaftEntry, ...] = ()
@@ -55,8 +55,8 @@ class RaftEffects(msgspec.Struct):
 class ProposalAppended(msgspec.Struct, frozen=True, gc=False):
     """The entries were appended to the leader's log at indexes `first` through `last`.
 
-    They aren't committed yet. The proposal succeeded if the entries that are eventually applied at
-    those indexes belong to `term`.
+    The entries aren't committed yet. The proposal succeeded if the entries that are eventually
+    applied at those indexes belong to `term`.
     """
 
     term: Term

@@ -4,14 +4,15 @@
         ▲                      │ lost                          │ lost
         └──────────────────────┴───────────────────────────────┘
 
-Timeouts are randomized to make split votes rare. Pre-vote keeps a member that returns from a
-partition from disrupting the group, because a pre-candidate solicits votes before it increments
+Timeouts are randomized to make split votes rare. Pre-vote prevents a member from disrupting the
+group when it rejoins after a partition, because a pre-candidate solicits votes before it increments
 its term. A member that has recently heard from its leader ignores vote requests.
 
 A vote counts only once it is durable, so an election takes one fsync on the candidate and one on
-each voter. On slow disks, that can exceed the configured election timeout E. Each member
-therefore measures its fsync latency and reports it with every vote it grants, and a candidate
-extends E to what a majority of the voters needs (see `timeout_for`).
+each voter. On slow disks, these writes can take longer than the configured election timeout E. Each
+member therefore measures its fsync latency and includes the measurement in every vote that it
+grants. The candidate then extends E so that a majority of the voters have time to persist their
+votes (see `timeout_for`).
 
 Source: Ongaro, dissertation, §3.4, §3.6.1, §4.2.3, §9.6; etcd-io/raft, raft.go.
 """
@@ -59,7 +60,7 @@ def draw_timeout(timeout_max: float, random: RandomSource) -> float:
 def timeout_for(configured: float, sync_time: int) -> float:
     """Return an election timeout, in seconds, that is long enough to persist the votes.
 
-    The configured timeout is doubled until it is long enough, so that small fluctuations in disk
+    The configured timeout is extended by repeated doubling, so that small fluctuations in disk
     latency rarely change the result.
 
     Args:
@@ -131,8 +132,8 @@ class ElectionTimer:
         """Return whether to drop a vote request without responding.
 
         While the leader's lease holds, a member ignores all candidates regardless of their term
-        (§4.2.3), except in a leadership transfer. A member whose disk is stalled doesn't vote
-        either.
+        (§4.2.3), except in a leadership transfer. A member whose disk is stalled also ignores vote
+        requests.
 
         Args:
             request: The candidate's request.
@@ -163,9 +164,9 @@ def vote_response(
     """Return the response to a vote request.
 
     The candidate's log must be at least as up-to-date as ours, which guarantees that every leader
-    has all committed entries (§3.6.1). A pre-vote for a later term isn't binding, so it can be
-    granted even after voting in the current term. If the result is a granted `VoteResponse`, the
-    caller must record the vote.
+    has all committed entries (§3.6.1). A pre-vote for a later term isn't binding, so a member can
+    grant one even if it has already voted in the current term. If the result is a granted
+    `VoteResponse`, the caller must record the vote.
 
     Args:
         request: A request for the term in `state`, or a pre-vote for a higher one.
@@ -173,7 +174,7 @@ def vote_response(
         state: This member's term, vote and commit index, whether or not they are durable yet.
         leader: The leader of this term, if known.
         log: This member's log.
-        sync_time: Microseconds that this member takes to persist a vote.
+        sync_time: The time it takes this member to persist a vote, in microseconds.
     """
     is_pre_vote = isinstance(request, PreVoteRequest)
     is_free = state.vote == sender or (not state.vote and leader is None)

@@ -27,7 +27,7 @@ class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: Term
     index: Index
     time: int
-    """Log time in microseconds. This is the cluster's monotonic clock, assigned by the leader."""
+    """Log time in microseconds. This cluster-wide monotonic timestamp is set by the leader."""
     kind: int
     data: bytes
     """An encoded `LogCommand` or `Configuration`. Empty for a no-op entry."""
@@ -39,7 +39,8 @@ class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):
     machine: int
     """Number of the target state machine.
 
-    0 is system, 1 sync, 2 config, 3 events, 4 consumer groups, 5 ring, 6 accounts and 7 members.
+    The built-in state machines are numbered as follows: 0 system, 1 sync, 2 config, 3 events, 4
+    consumer groups, 5 ring, 6 accounts and 7 members.
     """
     session: int
     """The client's session ID, or 0 for commands that aren't deduplicated, like `OpenSession`."""
@@ -68,7 +69,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ConfigurationChange(msgspec.Struct, frozen=True, array_like=True):
-    """A requested membership change. It uses joint consensus if it affects several nodes."""
+    """A requested membership change. Changes to multiple nodes use joint consensus."""
 
     add_voters: tuple[NodeId, ...] = ()
     add_learners: tuple[NodeId, ...] = ()
@@ -146,7 +147,8 @@ class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
 class CommandStamp(msgspec.Struct, frozen=True, gc=False):
     """The position and timestamp of a command in the Raft log.
 
-    To be deterministic, `apply` must use no input other than the command and its stamp.
+    To be deterministic, `apply` must not use any external input other than the command and its
+    stamp.
     """
 
     epoch: int

@@ -60,8 +60,9 @@ class Leadership:
     def begin(self, now: float) -> None:
         """Append a no-op entry so that entries from earlier terms can be committed (§3.6.2).
 
-        Configuration changes are rejected until it commits, because their quorum might otherwise
-        not overlap that of an earlier leader's change (Ongaro, raft-dev, 10 July 2015).
+        Configuration changes are rejected until the no-op entry is committed. Otherwise, the quorum
+        of a new configuration might not overlap the quorum of a configuration proposed by an
+        earlier leader (Ongaro, raft-dev, 10 July 2015).
         """
         self.pending_change = self._append(EntryKind.EMPTY, [b""], now).last
 

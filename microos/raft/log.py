@@ -5,14 +5,14 @@
     compacted  durable           in flight to     not yet submitted
                                  storage          to storage
 
-Entries from `offset + 1` onward are in memory, and the snapshot at `mark` covers everything
-before them. The snapshot may extend past `offset`, because some entries are retained for slow
-followers. A snapshot from the leader replaces the log, and remains `pending` until it has been
-stored and the state machines have been restored from it.
+Entries from `offset + 1` onward are in memory, and the snapshot at `mark` covers everything before
+them. The snapshot may overlap the in-memory entries, because some entries are retained for slow
+followers. A snapshot from the leader replaces the log, and remains `pending` until it has been both
+stored and loaded into the state machines.
 
-The log also tracks its configuration entries. A member uses the latest one as soon as it is
-appended, committed or not (§4.1). A committed removal is therefore on disk on a majority of the
-remaining voters, which never need the removed member's vote again.
+The log also tracks its configuration entries. A member uses the latest configuration as soon as it
+is appended, whether or not it is committed (§4.1). Once a removal is committed, a majority of the
+remaining voters have therefore persisted it, and the removed member's vote is never needed again.
 
 All comparisons rely on the Log Matching Property (§3.5): if two logs contain an entry with the same
 index and term, they are identical up to that entry.
@@ -51,7 +51,8 @@ class RaftLog:
 
         Args:
             entries: Contiguous entries that start no later than `mark.index + 1`. If they start
-                before `mark`, the oldest entry is dropped and serves only as the log's offset.
+                before `mark`, the oldest entry isn't retained, and its position becomes the log's
+                offset.
             mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
         """
@@ -102,7 +103,8 @@ class RaftLog:
     def latest_time(self) -> int:
         """Return the highest log time of any entry, in microseconds.
 
-        This differs from `last_time` only if a faulty leader has appended an earlier timestamp.
+        This differs from `last_time` only if a faulty leader has appended an entry with an
+        out-of-order timestamp.
 
         Cost:
             O(log entries).
@@ -171,8 +173,8 @@ class RaftLog:
         """Return the index and term of the last entry up to `index` with a term of at most `term`.
 
         This lets the leader find where two logs diverge with one probe per term (end of
-        dissertation §3.5; etcd's `findConflictByTerm`). A term of 0 means that the entry is
-        compacted and its term is unknown.
+        dissertation §3.5; etcd's `findConflictByTerm`). A returned term of 0 means that the entry
+        has been compacted and its term is unknown.
 
         Cost:
             O(log entries), because terms never decrease along a log.
@@ -202,8 +204,9 @@ class RaftLog:
     def merge(self, entries: Sequence[RaftEntry], commit: Index) -> Index | None:
         """Merge the leader's entries into a follower's log.
 
-        The log is truncated only at an actual conflict. Otherwise, a delayed or duplicated message
-        would remove entries that a newer one delivered, which is a common bug (§3.5).
+        The log is truncated only if an entry actually conflicts. Truncating unconditionally is a
+        common bug, because a delayed or duplicated message would remove entries that a newer
+        message has already delivered (§3.5).
 
         Args:
             entries: Contiguous entries whose predecessor is already in this log.
@@ -236,7 +239,7 @@ class RaftLog:
     def compact(self, mark: SnapshotMark, first: Index) -> bool:
         """Discard the entries before `first`, and return whether there were any.
 
-        The snapshot at `mark` must cover them.
+        The snapshot at `mark` must cover the discarded entries.
         """
         assert first <= mark.index + 1
         if self.mark is not None and mark.index < self.mark.index:

@@ -2,8 +2,8 @@
 
 Every member applies the same log in the same order, so `apply` must be deterministic. It may depend
 only on its arguments and on earlier commands, never on a clock, set iteration order or the
-environment. It must not raise either: an invalid command returns `CommandRejected`. An exception
-halts the node, because a stopped replica is better than a divergent one.
+environment. It must not raise either: an invalid command returns `CommandRejected`. An unhandled
+exception halts the node, because stopping a replica is safer than letting it diverge.
 """
 
 from abc import ABC, abstractmethod
@@ -93,7 +93,7 @@ class TypedMachine(ABC, Generic[C, R, S]):
 
     The type arguments are the machine's command, result and snapshot types. Calling the snapshot
     type without arguments must yield the empty state. `execute` rejects a command by raising a
-    `MicroosError`, which is re-raised on the node that submitted it.
+    `MicroosError`, which is re-raised on the node that submitted the command.
     """
 
     number: int

@@ -1,8 +1,9 @@
 """Messages exchanged by the members of a Raft group.
 
-Each message is a MessagePack array `[kind, term, ...]`. The term is the sender's, except in a
-`PreVoteRequest` and its grant, which carry the proposed term. The link identifies the sender and
-receiver, and snapshot data is transferred separately.
+Each message is a MessagePack array `[kind, term, ...]`. `term` is the sender's current term, except
+that a `PreVoteRequest` and a granted `PreVoteResponse` carry the proposed term. Messages don't
+include the sender or receiver, because the link identifies both. Snapshot data is transferred
+separately.
 
 | kind | message | from, to |
 |---|---|---|
@@ -140,7 +141,7 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """Replaces the receiver's log up to `mark`.
 
-    The driver delivers it to the core only after all of the snapshot data has arrived.
+    The driver delivers this message to the core only after all of the snapshot data has arrived.
     """
 
     term: AnyTerm
@@ -161,7 +162,10 @@ class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=Fa
 
 
 class ProposeRequest(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Forwards commands to the leader. The receiver neither responds nor forwards them again."""
+    """Forwards commands to the leader.
+
+    The receiver doesn't send a response, and never forwards the commands a second time.
+    """
 
     term: AnyTerm
     data: Annotated[tuple[_Command, ...], Meta(min_length=1, max_length=ENTRIES_MAX)]
@@ -295,7 +299,7 @@ def _check_configuration(configuration: Configuration) -> None:
 def pack_for_epoch(epoch: int, message: bytes) -> bytes:
     """Prefix an encoded message with its cluster epoch, as a big-endian 32-bit integer.
 
-    Each epoch is an independent Raft group, even if it has the same members, so messages from
+    Each epoch is an independent Raft group, even if the membership is unchanged, so messages from
     different epochs must never be mixed.
     """
     return epoch.to_bytes(4, "big") + message

@@ -4,10 +4,10 @@
                     │          │
     promise ─────▶ held       held ──BatchPersisted(8)──▶ sent
 
-When a batch completes, the log is durable up to where it ended when the batch was submitted.
+When a batch completes, all log entries that were appended before its submission are durable.
 Messages that depend on durable state (*promises*), such as votes, are held until the latest batch
 completes. The disk is considered stalled if a batch takes too long. A change to the commit index
-doesn't trigger a write by itself; it is piggybacked on the next batch.
+doesn't trigger a write by itself; the new value is piggybacked on the next batch.
 
 Source: etcd-io/raft, raft.go (asynchronous storage writes).
 """
@@ -24,7 +24,7 @@ from microos.raft.log import RaftLog
 from microos.raft.messages import Message
 
 SYNC_SAMPLES = 3
-"""Number of fsync latency samples to keep. Their minimum is used, which filters out spikes."""
+"""Number of fsync latency samples to keep. The lowest sample is used, to filter out spikes."""
 
 
 class InflightBatch(NamedTuple):
@@ -58,7 +58,7 @@ class PendingWrites:
     def promise(self, node_id: NodeId, message: Message) -> None:
         """Queue `message` to be sent once all preceding state changes are durable.
 
-        A message addressed to this member is delivered locally at that point.
+        A message addressed to this member is held in the same way and then delivered locally.
         """
         self._new_promises.append((node_id, message))
 

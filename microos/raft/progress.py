@@ -10,8 +10,8 @@
             compacted away
 
 In the probe state, the leader doesn't know where the logs match, so it sends one append at a time.
-In the replicate state, it pipelines appends up to the size of the window. In the snapshot state, it
-sends nothing until the transfer has finished.
+In the replicate state, it pipelines appends until the in-flight window is full. In the snapshot
+state, it sends no appends until the snapshot transfer has finished.
 
     Invariant: 0 <= match < next
 

@@ -1,7 +1,7 @@
 """Quorum calculations for a single voter set and for the two sets of joint consensus.
 
 A decision needs more than half of the voters. Any two majorities intersect, so decisions never
-conflict. In a joint configuration, a decision needs a majority of both sets.
+conflict. In a joint configuration, a decision needs a majority in each of the two voter sets.
 
     voters   1  2  3  4  5          sorted descending    9 7 5 3 3
     value    9  3  7  5  3          a majority has reached the 3rd of 5 values: 5

@@ -1,19 +1,21 @@
 """Linearizable reads that bypass the log (ReadIndex).
 
-A leader may have been deposed without knowing it. It therefore records its commit index and sends
-a round of heartbeats; responses from a quorum prove that it was still the leader when it sent them,
-which makes the recorded index safe to read at. All reads in a turn share one round. Round numbers
-are never reused, so a response to an earlier round can't confirm a later read.
+A leader may have been deposed without knowing it. Before serving a read, it therefore records its
+commit index and sends a round of heartbeats. Responses from a quorum prove that it was still the
+leader when the heartbeats were sent, so it is safe to serve the read at the recorded index. All
+reads in a turn share one round. Round numbers are never reused, so a response to an earlier round
+can't confirm a later read.
 
     read a ─┐                        acknowledged by a quorum
     read b ─┴─ round 7, commit 42 ──────────────────────────▶ a, b: read at 42
     read c ─── round 8, commit 45 ──▶ …
 
 Reads wait until the leader has committed an entry from its own term, because until then its commit
-index may trail the last acknowledged write (§6.4).
+index may lag behind the last acknowledged write (§6.4).
 
 Followers and learners request the read index from the leader. Their request numbers start at a
-random value, so that a response from before a restart isn't mistaken for a current one.
+random value, so that a delayed response to a request sent before a restart can't be matched to a
+new request.
 
 Source: Ongaro, dissertation, §6.4; etcd-io/raft, read_only.go; etcd#20418 for the
 effect of a reused context.

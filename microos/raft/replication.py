@@ -3,12 +3,13 @@
     leader    … 4 5 5 5 6 6 │             previous = where the leader expects the logs to match
     follower  … 4 5 5 4 4   │             rejected: "try (4, term 5)", one probe per term
 
-During a turn, followers are only marked as needing an append. The appends are built at the end of
-the turn, which coalesces proposals, responses and commit index updates into one message per
-follower.
+Appends aren't sent immediately. Instead, followers are marked as needing one, and the appends are
+built at the end of the turn. This coalesces proposals, responses and commit index updates into one
+message per follower.
 
-An entry is committed once a majority has it *and* it belongs to the leader's own term. Older
-entries are committed along with it (figure 8 of the paper).
+An entry is committed once it is replicated on a majority of the voters, provided that it belongs to
+the leader's *current* term. Entries from earlier terms are committed indirectly, along with such an
+entry (figure 8 of the Raft paper).
 
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
 (2014), §5.3, §5.4.2; dissertation, §3.5, §3.6.2, §10.2.1; etcd-io/raft, raft.go.
@@ -31,7 +32,7 @@ from microos.settings import RaftSettings
 APPEND_BYTES_MAX = 64 * 1024
 """Maximum total size of the entries in one append, in bytes.
 
-It is kept small so that appends don't delay heartbeats. A larger entry is sent on its own.
+The limit is kept low so that appends don't delay heartbeats. A larger entry is sent on its own.
 """
 
 INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
@@ -66,8 +67,8 @@ class LogReplication:
     def set_configuration(self, configuration: Configuration, *, active: bool) -> None:
         """Start replicating to the new members of `configuration`.
 
-        Removed members remain followers until `forget_removed`, so that they learn of their
-        removal.
+        Removed members remain followers until `forget_removed` drops them, so that they learn of
+        their removal.
 
         Args:
             active: Whether new members count as active until the next quorum check.
@@ -83,7 +84,7 @@ class LogReplication:
                 self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
-        """Stop replicating to followers that had already been removed by the previous call.
+        """Stop replicating to followers that were already removed as of the previous call.
 
         Args:
             configuration: The committed configuration.

@@ -1,9 +1,9 @@
 """Client sessions, which deduplicate retried commands and serve as the basis for leases.
 
-A session registers a client in the Raft log. Its ID is derived from the log position where it was
-opened, so IDs are never reused. A session ends when the client closes it, when the leader expires
-it, or when a new process on the same node proves that the old one has exited. All replicas agree on
-when that happens.
+A session registers a client in the Raft log. The session ID is derived from the log position of the
+command that opened the session, so IDs are never reused. A session ends when it is closed by the
+client or expired by the leader, or when a new process starts on the same node, which proves that
+the previous process has exited. All replicas end the session at the same log index.
 
     session   sequence          outcome
     unknown   any               rejected: the command may already have been applied
@@ -11,7 +11,7 @@ when that happens.
     known     cached            the cached result is returned and nothing is applied
     known     new               applied; the result is cached until it is acknowledged
 
-This module doesn't measure time; only the leader's clock decides when a lease expires.
+This module never reads a clock; lease expiry is determined solely by the leader.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), §6.3.
 """
@@ -33,8 +33,8 @@ from microos.raft.machine import CommandRejected, rejected
 CLUSTER_VERSION = 1
 """The highest cluster version that this release supports.
 
-Increment it whenever you add a command, message or field that older nodes can't safely ignore.
-Before using such a feature, a node must check the cluster version through `kernel.log`.
+Increment this value whenever you add a command, message or field that older nodes can't safely
+ignore. Before using such a feature, a node must check the cluster version through `kernel.log`.
 """
 
 # Commands of the system state machine.
@@ -113,7 +113,7 @@ class OpenSessionResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class EndSessionsResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The sessions that this command ended, sorted. Those that had already ended are omitted."""
+    """The sessions ended by this command, sorted. Previously ended sessions are omitted."""
 
     sessions: tuple[SessionId, ...]
 

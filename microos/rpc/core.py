@@ -9,29 +9,31 @@
 
 A call is *pending* at the caller and *running* at the callee. Each side enforces the deadline
 independently: the caller fails the call and sends a `CancelFrame`, while the callee stops the
-handler and sends nothing. Lost, late and crossing frames therefore need no acknowledgment, and a
-frame for an unknown call is simply dropped. A call that may have been delayed in transit is *held*
-until the callee has worked out how much time remains (`peer_clock.py`).
+handler and sends nothing. No acknowledgments are therefore needed, even if frames are lost, arrive
+late or cross in transit, and frames for unknown calls are simply dropped. A call that may have been
+delayed in transit is *held* until the callee has determined how much time remains until the
+deadline (`peer_clock.py`).
 
 The error that a failed call raises depends on whether `take` has already handed the call's last
-frame to the driver. Until then the handler can't have run (`UnavailableError`); afterwards it may
-have (`UncertainError`).
+frame to the driver. If it hasn't, the handler can't have run, so the call raises
+`UnavailableError`. Otherwise, the handler may have run, and the call raises `UncertainError`.
 
 Flow control uses backpressure rather than dropping or rejecting calls. A call waits for a slot in
-its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The rest
-stays queued here until the driver calls `resume` to report that the link has drained. A call keeps
-its slot until the response arrives, which bounds the responses queued at the callee.
+its lane (`lanes.py`), and at most one window of frames is handed to the link at a time. The
+remaining frames stay queued here until the driver calls `resume` to report that the link has
+drained. A call holds its slot until the response arrives, which bounds the number of responses
+queued at the callee.
 
-This is a hot path, so a call costs a few dictionary entries, with no timer and no logging. Since
-most calls finish long before their deadlines, we don't keep them sorted by deadline; `wake` scans
-them all instead, but rarely needs to run.
+This is a hot path, so each call uses just a few dictionary entries, and doesn't create a timer or
+write to the log. Since most calls finish long before their deadlines, we don't keep them sorted by
+deadline; `wake` scans them all instead, but rarely needs to run.
 
-`limits` bounds the calls in flight in each direction, the size of each body, and the bytes buffered
-for partial bodies. As long as the driver calls `take` after every event, these limits also bound
-the effects that accumulate in between.
+The constants in `limits` bound the number of calls in flight in each direction, the size of each
+body, and the bytes buffered for partial bodies. As long as the driver calls `take` after every
+event, these limits also bound the effects that accumulate between calls to `take`.
 
 Access tokens are sent once per connection, and later calls refer to a token by the ID of the call
-that carried it. Both sides evict the oldest tokens in the same order. If frames were lost or
+that first carried it. Both sides evict the oldest tokens in the same order. If frames were lost or
 reordered and the callee can't resolve a reference, the call fails before it starts and the next
 call carries the full token again.
 """
@@ -87,10 +89,10 @@ from microos.rpc.peer_clock import PeerClock
 from microos.rpc.reassembly import BodyReassembler, ReassemblyStatus, ReassemblyTotal
 
 FOREVER = FOREVER_MS / 1000.0
-"""The longest timeout, in seconds, that can be sent. Longer ones are treated as infinite."""
+"""The longest timeout, in seconds, that can be sent. Longer timeouts are treated as infinite."""
 
 TICK = 0.01
-"""Deadline granularity in seconds. Calls may expire this much late, which reduces wake-ups."""
+"""Deadline granularity in seconds. To reduce wake-ups, calls may expire up to one tick late."""
 
 CHUNK = limits.RPC_CHUNK
 """The maximum number of body bytes in one frame."""
@@ -104,7 +106,7 @@ class RpcConnection:
 
     Args:
         ids: An iterator of call IDs, strictly increasing from 1. All connections in a process share
-            it, so an ID is never reused, even after a reconnect.
+            the iterator, so an ID is never reused, even after a reconnect.
         arriving: The node-wide count of bytes buffered for partially received calls.
         same_clock: Whether both ends share a clock, in which case the first call needs no clock
             synchronization.
@@ -152,14 +154,16 @@ class RpcConnection:
         """
         self._peer_clock = PeerClock(same_clock)
         self._held: OrderedDict[int, tuple[CallFrame, CallArrived, int | None]] = OrderedDict()
-        """Incoming calls that are on hold until a deadline has been verified, in arrival order. The
-        last element of each tuple is the timestamp of the `ClockRequest` that the call is waiting
-        on, or None if the call is only queued behind earlier ones.
+        """Incoming calls that are on hold pending deadline verification, in arrival order.
+
+        The last element of each tuple is the timestamp of the `ClockRequest` that the call is
+        waiting on, or None if the call is merely queued behind other held calls.
         """
         self._requested_ms = 0
 
         self.deadline = inf
         """The time at which the driver must next call `wake`, or `inf` if no wake-up is needed.
+
         This is at most `TICK` after the earliest call deadline. Read-only.
         """
         self.is_blocked = False
@@ -260,8 +264,8 @@ class RpcConnection:
     def unsent(self, frame: bytes, error: MicroosError) -> None:
         """Fail the call that a frame belongs to, because the driver had no link to send it on.
 
-        A handler only starts once every frame of its call has arrived, so `error` may safely state
-        that the call was never executed.
+        A handler doesn't start until all of the call's frames have arrived, so `error` may safely
+        state that the call was never executed.
         """
         lost = decode_frame(frame)
         if isinstance(lost, CallFrame):
@@ -697,7 +701,10 @@ class RpcConnection:
         self._send_failure(error_to_frame(id, error, None), lane)
 
     def _stop(self, id: int, reason: CancelReason) -> None:
-        """Cancel an incoming call. No response is sent unless it expired while partly received."""
+        """Cancel an incoming call.
+
+        No response is sent unless the call's deadline expired before its body was fully received.
+        """
         partial = self._partial_calls.pop(id)
         if partial is None:
             if id not in self._held:

@@ -1,8 +1,8 @@
 """The effects of an RPC connection: frames to send and events for the driver.
 
 Every outgoing call that isn't cancelled locally produces exactly one `ResponseFrame` (with the
-reassembled body) or `CallFailed` event. Every `CallArrived` event is followed either by the driver
-calling `respond` or `fail`, or by exactly one `CallCancelled` event.
+reassembled body) or `CallFailed` event. Every `CallArrived` event is followed either by a call to
+`respond` or `fail` from the driver, or by exactly one `CallCancelled` event.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,10 +1,10 @@
 """Conversion between exceptions and failure frames.
 
-An error from `microos.errors` arrives as the same class, with its reason, message and `facts`
-dictionary. A `RemoteError` also carries its chain of causes; application-defined subclasses are
-handled by `router/_error_classes.py`. Values in `facts` are converted to strings if the protocol
-doesn't support their type. Long strings are truncated rather than rejected, because the caller must
-always receive an error.
+An error from `microos.errors` is re-created on the caller's side with the same class, reason,
+message and `facts` dictionary. A `RemoteError` also carries its chain of causes;
+application-defined subclasses are handled by `router/_error_classes.py`. Values in `facts` are
+converted to strings if the protocol doesn't support their type. Long strings are truncated rather
+than rejected, because the caller must always receive an error.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ def error_to_frame(id: int, error: MicroosError, load: LoadReport | None) -> Fai
 
 
 def frame_to_error(failure: FailureFrame) -> MicroosError:
-    """Rebuild the error in a frame, with its causes. Unknown classes become `MicroosError`."""
+    """Reconstruct an exception and its chain of causes from a failure frame.
+
+    Unrecognized error classes fall back to `MicroosError`.
+    """
     error = outer = _unpack(failure)
     for cause in map(_unpack, failure.causes):
         outer.__cause__ = cause

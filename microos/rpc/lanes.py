@@ -4,7 +4,7 @@
                                    response ───────┘
 
 Every call belongs to a *lane*, which limits how many calls are in flight. Lanes share no slots, so
-traffic in one lane can't exhaust another:
+traffic in one lane can't starve another lane:
 
 | calls | lane | slots |
 |---|---|---|
@@ -13,9 +13,9 @@ traffic in one lane can't exhaust another:
 | streams and long polls | as above, separate from unary calls | `limits.STREAMS_MAX` |
 | requests for stream items | one per endpoint | one for every possible stream |
 
-A call made by a handler is one level deeper than the call being handled. If both shared a lane,
-the outer calls could take every slot and then deadlock, waiting for nested calls that can't acquire
-a slot.
+A call made by a handler is one level deeper than the call being handled. If the two levels shared a
+lane, the outer calls could take every slot and then deadlock, waiting for nested calls that can't
+acquire a slot.
 
 Source: Dally, "Virtual-Channel Flow Control" (1992), for lanes; Gopal, "Prevention of
 Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class per hop.
@@ -123,8 +123,8 @@ class SendQueue:
         """Send about one chunk's worth of frames from the next queue in round-robin order.
 
         Args:
-            send_frame: Sends the next frame of a message and returns the frame's size. It must
-                remove the message from the queue after sending the last frame.
+            send_frame: Sends the next frame of a message and returns the frame's size. The callback
+                must remove the message from the queue after sending the last frame.
         """
         key, queue = next(iter(self.queues.items()))
         self.queues.move_to_end(key)

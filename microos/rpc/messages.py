@@ -1,8 +1,8 @@
 """The wire format of the RPC channel between two nodes.
 
-Each frame is a MessagePack array `[kind, …]`. The caller assigns call IDs and a process never
-reuses one, so a late frame from a finished call can't be mistaken for part of a new one. Calls in
-opposite directions are tracked separately.
+Each frame is a MessagePack array `[kind, …]`. Call IDs are assigned by the caller and are never
+reused within a process, so a late frame from a finished call can't be mistaken for part of a new
+call. Calls in opposite directions are tracked separately.
 
 | kind | frame | sent by | meaning |
 |---|---|---|---|
@@ -14,10 +14,11 @@ opposite directions are tracked separately.
 | 6 | `ClockRequest` | callee | report your clock, because a call may have been delayed |
 | 7 | `ClockResponse` | caller | the clock reading |
 
-A body larger than `limits.RPC_CHUNK` starts in its `CallFrame` or `ResponseFrame` and continues in
-`ChunkFrame`s, in order. In that case `size` is the length of the full body; otherwise it is 0.
-Endpoints are sent by name, so the first call needs no negotiation. The deadline is sent as a
-duration, from which the callee deducts the transit time (`peer_clock.py`).
+A body larger than `limits.RPC_CHUNK` is split into chunks. The first chunk is sent in the
+`CallFrame` or `ResponseFrame`, and the rest follow in order as `ChunkFrame`s. In that case `size`
+is the length of the full body; otherwise it is 0. Endpoints are identified by name, so no
+negotiation is needed before the first call. The deadline is sent as a duration, from which the
+callee deducts the transit time (`peer_clock.py`).
 
 New fields are appended with defaults, and older versions ignore them. The decoder enforces all
 length limits.
@@ -82,7 +83,10 @@ class CancelReason(IntEnum):
     HEDGE = 3
     """The call was hedged, and another instance responded first."""
     CONNECTION_LOST = 4
-    """The connection was lost. This is never sent, because each side detects the loss itself."""
+    """The connection was lost.
+
+    This reason is never sent over the wire, because each side detects the loss independently.
+    """
 
     @classmethod
     def _missing_(cls, value: object) -> "CancelReason":
@@ -93,15 +97,15 @@ RETURNS_ITEMS = 1
 TAKES_ITEMS = 2
 JSON = 4
 COMMAND = 8
-"""Call flags. `RETURNS_ITEMS` marks a server-streaming call and `TAKES_ITEMS` a client-streaming
-one. `JSON` means that the arguments and result are encoded as JSON, and `COMMAND` that the call is
-made on behalf of an admin command rather than the caller's service.
+"""Call flags.
+
+`RETURNS_ITEMS` marks a server-streaming call, and `TAKES_ITEMS` marks a client-streaming call.
+`JSON` indicates that the arguments and result are encoded as JSON. `COMMAND` indicates that the
+call is made on behalf of an admin command rather than the caller's service.
 """
 
 LONG_POLL = 16
-"""Marks a long poll, which is mostly idle and so is subject to the concurrency limit for
-streams.
-"""
+"""Marks a long poll. Long polls are mostly idle, so they count against the limit for streams."""
 
 STREAMS = RETURNS_ITEMS | TAKES_ITEMS
 
@@ -152,13 +156,15 @@ class CallFrame(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
     """The caller's span context: a 16-byte trace ID, an 8-byte span ID, and a sampled flag."""
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
-    """The access token of the calling account (`auth/_tokens.py`). A decimal number is a reference
-    to the token sent with the earlier call that had this ID. Chunked calls always carry the full
-    token.
+    """The access token of the calling account (`auth/_tokens.py`).
+
+    If the value is a decimal number, it is the ID of an earlier call whose token should be reused.
+    Chunked calls always carry the full token.
     """
     sent_ms: Count | None = None
-    """The time on the caller's monotonic clock at which `budget_ms` was computed. If this is None,
-    the callee doesn't subtract the transit time from the budget.
+    """The time on the caller's monotonic clock at which `budget_ms` was computed.
+
+    If this is None, the callee doesn't subtract the transit time from the budget.
     """
 
 
@@ -179,7 +185,7 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
     """The `module:qualname` of the class and its non-microos bases, most specific first."""
     fields: dict[str, bytes]
-    """The encoded attributes, keyed by name. Empty bytes mark a value that couldn't be sent."""
+    """The encoded attributes, keyed by name. A value is `b""` if it couldn't be sent."""
 
 
 class ErrorCause(msgspec.Struct, frozen=True, array_like=True, gc=False):

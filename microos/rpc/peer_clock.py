@@ -1,14 +1,14 @@
 """Converts a caller's deadline to the callee's clock, however long the call was in transit.
 
 A call carries the time remaining until its deadline, but that value doesn't account for time spent
-in the caller's outbox or in the socket buffer of a suspended callee. So it also carries its send
-time on the caller's monotonic clock, and the callee tracks the smallest *offset* (arrival time -
-send time) it has seen.
+in the caller's outbox or in the socket buffer of a suspended callee. Each call therefore also
+carries a send timestamp from the caller's monotonic clock, and the callee tracks the smallest
+*offset* (arrival time minus send time) observed so far.
 
-A call whose offset is close to that minimum arrived promptly and starts immediately. A larger
-offset doesn't necessarily indicate a delay, because the clocks may have drifted or the caller's
-machine may have been asleep. The callee therefore holds such a call, as it does the first call on a
-connection, and reads the caller's clock before subtracting the transit time:
+If a call's offset is close to that minimum, the call wasn't delayed and is started immediately. A
+larger offset doesn't necessarily indicate a delay, because the clocks may have drifted or the
+caller's machine may have been asleep. In that case, and for the first call on a connection, the
+callee holds the call and queries the caller's clock before subtracting the transit time:
 
     caller                              callee
     CallFrame(sent) ──── delayed ─────▶ held
@@ -26,13 +26,15 @@ from microos.rpc.messages import FOREVER_MS, CallFrame, ClockResponse
 
 TOLERANCE = 0.05
 TOLERANCE_SHARE = 0.01
-"""Delays of up to `TOLERANCE` seconds plus this fraction of the call's time budget are ignored,
-since they don't justify a round trip to read the caller's clock.
+"""The fraction of a call's time budget that is added to `TOLERANCE` to get the tolerated delay.
+
+Shorter delays are ignored, because they don't justify a round trip to read the caller's clock.
 """
 
 DRIFT = 200e-6
-"""Typical clock drift (200 ppm). Accumulated drift could mask a delay, so the tolerance shrinks the
-longer a connection is idle.
+"""Typical clock drift (200 ppm).
+
+Accumulated drift could mask a delay, so the tolerance decreases while a connection is idle.
 """
 
 ROUND_TRIP_MAX = 0.3

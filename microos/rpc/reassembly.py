@@ -5,8 +5,9 @@
     ChunkFrame, offset 128                        128 .. 150: complete
 
 A link delivers frames in order, but a chunk can be lost when a node switches to another link. In
-that case we drop only the affected body. A switch can't produce a duplicate chunk or more bytes
-than were announced, so those are protocol errors.
+that case, the affected body is dropped and other bodies are unaffected. Switching links can't
+duplicate a chunk or make a body exceed its announced size, so both conditions are treated as
+protocol errors.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ class BodyReassembler(Generic[FirstFrame]):
         """Start buffering a chunked body.
 
         Raises:
-            RemoteProtocolError: If the first frame already contains the announced size or more.
+            RemoteProtocolError: If the first frame already contains at least the announced number
+                of bytes.
         """
         assert first.id not in self.bodies
         if len(first.body) >= first.size:
