@@ -1,16 +1,17 @@
 """The interface between the storage code and the disk: one directory, owned by one process.
 
-`_storage/system.py` implements it with real files and a dedicated I/O thread, while
-`_storage/memory.py` simulates a disk that can lose, tear or corrupt data, or fill up. Everything
-above this interface is shared, so the simulator exercises the real recovery code.
+`_storage/system.py` implements this interface with real files and a dedicated I/O thread, while
+`_storage/memory.py` simulates a disk that is subject to data loss, torn writes, corruption and
+running out of space. Both implementations run under the same storage code, so the simulator
+exercises the real recovery code.
 
-Data is durable once `write(..., sync=True)` or `DiskFile.sync()` returns, and creations, renames
-and removals are durable once `Disk.sync()` returns. A crash before then may preserve any subset of
-the changes.
+File contents are durable once `write(..., sync=True)` or `DiskFile.sync()` returns. File creations,
+renames and removals are durable once `Disk.sync()` returns. After a crash, any subset of the
+unsynced changes may remain on disk.
 
-A failed fsync is never retried, because Linux marks the pages as clean and a second fsync would
-succeed without writing them. Source: Rebello et al., "Can Applications Recover from fsync
-Failures?" (USENIX ATC 2020).
+A failed fsync is never retried, because Linux marks the dirty pages as clean after the failure, so
+a second fsync would succeed without writing them. Source: Rebello et al., "Can Applications Recover
+from fsync Failures?" (USENIX ATC 2020).
 """
 
 from __future__ import annotations

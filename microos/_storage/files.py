@@ -1,7 +1,8 @@
 """Small, atomically replaced files, the node's identity, and the quarantine of corrupt logs.
 
-A file is written under a temporary name, synced and renamed, and then its directory is synced, so
-a crash leaves either the old file or the new one. The format is little-endian:
+Each file is written under a temporary name, synced and renamed into place, and then the directory
+is synced. A crash therefore leaves either the old version of the file or the new one. The file
+format uses little-endian integers:
 
 | offset | size | field |
 |---|---|---|
@@ -11,13 +12,13 @@ a crash leaves either the old file or the new one. The format is little-endian:
 | 16 | … | content |
 
 **Quarantine.** A corrupt Raft log is never truncated. Instead, its files are renamed and the node
-restarts with a new node ID. A crash between those steps must not leave a voter without its log, so
-a marker file stays in the directory until the new identity has been saved:
+restarts with a new node ID. A crash between these two steps must not leave a voter without its log,
+so a marker file remains in the directory until the new identity has been saved:
 
     quarantine: marker ─▶ rename all logs and snapshots ─▶ (caller) save_identity ─▶ remove marker
 
 `WriteAheadLog.open` fails while the marker exists. After a crash, calling `quarantine` again
-resumes where it left off.
+completes the interrupted operation.
 """
 
 import errno
@@ -217,8 +218,8 @@ async def quarantine(disk: Disk) -> int:
     """Rename all WAL and snapshot files to `quarantine-<n>-…`, and return n, which starts at 1.
 
     The caller must then save a new identity, because a node that has lost its Raft log must never
-    vote again under the same ID. If the operation is interrupted, the next call resumes it with the
-    same n.
+    vote again under the same ID. If the operation is interrupted, the next call resumes it and
+    reuses the same value of n.
 
     Raises:
         StorageError: With reason `full` or `failed`.

@@ -1,24 +1,27 @@
 """An in-memory disk that distinguishes durable data from data that is merely visible.
 
-Nodes without a data directory keep their files here, and the simulator uses it to inject disk
-faults. `MemoryDisk` is the disk itself and outlives processes, each of which obtains a handle from
-`attach()`. Unsynced changes are recorded in order:
+This disk stores the files of nodes that have no data directory, and the simulator uses it to inject
+disk faults. A `MemoryDisk` represents the device and outlives the processes that use it. Each
+process obtains its own handle by calling `attach()`. Unsynced changes are recorded in order:
 
     write ──▶ visible ──(sync)──▶ durable       file contents
     create, rename, remove ──(Disk.sync)──▶     directory entries
 
-`crash` models power loss. An unsynced write may be kept, lost, cut off at any byte, or missing some
-of its 512-byte sectors, or it may only extend the file with zeros. Writes may reach the disk in any
-order, and an unsynced directory change is either kept or lost. After a failed sync, the data stays
-visible until the crash but no later sync makes it durable (see `disk.py`). `kill` ends only the
-process, so all of its writes stay visible.
+`crash` models power loss. An unsynced write may be persisted, lost, truncated at any byte, or left
+with some of its 512-byte sectors missing. It may also extend the file with zeros without storing
+any data. Writes may reach the disk in any order, and an unsynced directory change is either
+persisted or lost. After a failed sync, the data remains visible until the next crash, but no later
+sync makes it durable (see `disk.py`). `kill` terminates the process without a power loss, so all of
+the process's writes remain visible.
 
 To inject faults:
 
-- `before` is awaited before each operation, and can delay it or fail it with `OSError`.
-- `full` fails every operation that needs more space, and `capacity` limits the total size.
+- Set the `before` hook, which is awaited before each operation and can delay the operation or raise
+  `OSError`.
+- Set `full` to fail every operation that needs more space, or `capacity` to limit the total size of
+  the files.
 
-Without `before`, operations complete without a checkpoint.
+If no `before` hook is set, operations complete without yielding to the event loop.
 """
 
 from __future__ import annotations

@@ -29,16 +29,17 @@ Records are aligned to 8 bytes:
 | 16 | … | MessagePack payload, padded with zeros |
 | end | 1 | 0xA5, the record's last byte |
 
-A batch is valid only as a whole. Batch n + 1 is written over zeros, and only after the fsync of
-batch n has returned, so power loss can affect only the last batch. The missing part then reads as
-zeros, either from some byte to the end or in whole sectors. Such a batch is a *torn write*, and was
-never acknowledged. Any other invalid byte is *corruption*.
+Batches are atomic: a batch is valid only if all of its records are. Batch n + 1 is written to
+zero-filled space, and not until the fsync of batch n has returned, so power loss can affect only
+the last batch. The unwritten part of that batch reads as zeros, either from some offset to the end
+of the batch or in whole sectors. Such a batch is a *torn write*, and was never acknowledged. Any
+other invalid data is *corruption*.
 
-The salt invalidates leftover records from other segments. A separate header CRC lets recovery trust
-a record's length even if its payload is invalid, and the nonzero last byte shows whether the record
-was written to the end.
+The salt invalidates leftover records from other segments. Each record header has its own CRC, so
+recovery can trust the length field even if the payload is invalid. The nonzero last byte shows
+whether the end of the record was written.
 
-If a whole sector of the last batch is zero, corruption is indistinguishable from a torn write.
+Corruption that zeroes a whole sector of the last batch is indistinguishable from a torn write.
 """
 
 import struct

@@ -2,12 +2,12 @@
 
     segments ─▶ check headers, sequence and seals ─▶ replay batches ─▶ hard state, log, mark
 
-Only the tail of the last segment may be torn. `wal.py` truncates it, and then rewrites and syncs
-the last valid batch, because after a failed fsync the page cache may hold data that never reached
-the disk.
+Only the tail of the last segment may be torn. `wal.py` discards the torn tail, and then rewrites
+and syncs the last valid batch, because after a failed fsync the page cache may hold data that never
+reached the disk.
 
-Any other invalid data is corruption. It raises an error and is never truncated, because it may
-contain acknowledged votes and entries.
+Any other invalid data is treated as corruption. In that case, recovery raises an error instead of
+truncating the log, because the affected records may contain acknowledged votes and entries.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -239,8 +239,8 @@ class _LogState:
     def _append(self, entries: list[RaftEntry], name: str, offset: int) -> None:
         """Append entries, overwriting the log from their first index onward.
 
-        If the log is empty, the entries may start at any index, because a snapshot recorded later
-        in the WAL may cover the gap. `finish` verifies that no gap remains.
+        If the log is empty, the new entries may start at any index, because a snapshot recorded
+        later in the WAL may cover the gap. `finish` verifies that no gap remains.
         """
         first = entries[0].index if entries else 0
         if [e.index for e in entries] != list(range(first, first + len(entries))) or first < 1:

@@ -1,9 +1,9 @@
 """Snapshot files, which hold the state of all state machines at one log index.
 
-The state and its log index are stored in the same file, so that a crash can't separate them
-(etcd#13766). The same format is used on disk and on the network. Files are named
-`snap-<index>-<term>.snap`, with 16 hexadecimal digits for each number. All integers are
-little-endian. The header comes first:
+The state and its log index are stored in the same file, so that a crash can't leave them
+inconsistent with each other (etcd#13766). The same format is used for storage and for network
+transfer. Files are named `snap-<index>-<term>.snap`, with 16 hexadecimal digits for each number.
+All integers are little-endian. The header comes first:
 
 | offset | size | field |
 |---|---|---|
@@ -15,8 +15,8 @@ little-endian. The header comes first:
 | 24 | 4 | zero |
 | 28 | 4 | CRC-32 of bytes 0–27 |
 
-It is followed by chunks aligned to 8 bytes, the first of which holds the `SnapshotMark` as
-MessagePack:
+The header is followed by 8-byte-aligned chunks. The first chunk contains the MessagePack-encoded
+`SnapshotMark`:
 
 | offset | size | field |
 |---|---|---|

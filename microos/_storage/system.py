@@ -2,12 +2,13 @@
 
     task ──▶ queue ──▶ thread: pwritev, fdatasync ──run_sync_soon──▶ task
 
-A write and its sync form a single job. The dedicated thread preserves the order of operations and
-is faster than `trio.to_thread`: a synced 300-byte write takes 160–185 µs instead of 217–401 µs. The
-queue needs no limit, because it holds at most one job per waiting or cancelled task.
+A write and the subsequent sync are submitted to the thread as a single job. The dedicated thread
+preserves the order of operations and is faster than `trio.to_thread`: a synced 300-byte write takes
+160–185 µs instead of 217–401 µs. The queue doesn't need a size limit, because it holds at most one
+job per waiting or cancelled task.
 
-A cancelled task resumes immediately, but the thread still completes its job, so the caller must not
-modify the buffers until then.
+A cancelled task resumes immediately, but the job that it submitted still runs to completion. The
+caller must not modify the buffers until that job has finished.
 """
 
 from __future__ import annotations
@@ -104,8 +105,9 @@ class SystemDisk:
     def keep_in_use(self) -> None:
         """Mark the directory as in use until this process exits, even after `close`.
 
-        Until then, `predecessor_ended` is false for anyone who acquires the directory. This is
-        needed when application threads may still be running after their node has stopped.
+        While this process is running, any subsequent `acquire` of the directory sets
+        `predecessor_ended` to False. This is needed when application threads may still be running
+        after their node has stopped.
         """
         with suppress(OSError):  # If flock is unsupported, `_is_unused` returns False anyway.
             # This descriptor is deliberately leaked, so that the lock is held until process exit.
@@ -286,9 +288,9 @@ def _is_unused(directory: int) -> bool:
 def _lock_fingerprint(lock: int) -> bytes:
     """Return an identifier for this lock file that is unique until the next reboot.
 
-    Acquiring the lock doesn't prove that its previous holder has exited if that process locked a
-    copy of the file, or locked the same file from another machine. The fingerprint detects those
-    cases. It is empty if the system has no boot ID.
+    Acquiring the lock doesn't prove that the previous holder has exited, because that process may
+    have locked a copy of the file, or locked the same file from another machine. Comparing
+    fingerprints detects both cases. The fingerprint is empty if the system has no boot ID.
     """
     try:
         boot = BOOT_ID.read_text().strip()

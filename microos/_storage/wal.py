@@ -5,20 +5,22 @@
     segment n   │ batches … │ reserve │ seal │          1. write segment n+1 under a temporary name
     segment n+1 │ hard state, mark │ batches …          2. write the seal of n, rename n+1
 
-The next segment is preallocated before the current one is sealed, so a full disk is detected
-(`full`) before anything has changed. Space is reserved at the end of each segment for hard states
-and snapshot marks, which lets a member with a full disk keep voting. Every segment starts with the
-hard state and the latest mark, so older segments can be deleted once a snapshot covers their
-entries.
+The next segment is preallocated before the current one is sealed, so a full disk is detected (error
+reason `full`) before the log is modified. Space is reserved at the end of each segment for hard
+states and snapshot marks, so that a member can continue to vote when its disk is full. Every
+segment starts with the hard state and the latest snapshot mark, so older segments can be deleted
+once all of their entries are included in a snapshot.
 
-A new commit index doesn't trigger a write of its own, but is stored with the next batch. This also
-ensures that each batch is covered by exactly one fsync, which `records.py` relies on.
+A change to the commit index alone doesn't trigger a write; the new index is stored with the next
+batch. Deferring it also ensures that there is exactly one fsync per batch, which torn write
+detection (`records.py`) relies on.
 
-Any other failed or cancelled write or fsync closes the log permanently (`failed`), because the
-state of the disk is then unknown and a second fsync could report success without writing the data.
+If a write or fsync is cancelled, or fails for any reason other than the full disk described above,
+the log is closed permanently (error reason `failed`). This is necessary because the state of the
+disk is then unknown and a second fsync could report success without writing the data.
 
-Source: Ongaro's dissertation, §3.8 (state that must be persisted before responding). Segments and
-batches follow etcd's WAL and LevelDB's log.
+Source: Ongaro's dissertation, §3.8 (state that must be persisted before responding). The design of
+segments and batches is based on etcd's WAL and LevelDB's log.
 """
 
 from __future__ import annotations
@@ -84,8 +86,8 @@ ENTRY_OVERHEAD = 48
 async def archive_older_epoch(disk: Disk, identity: DirectoryIdentity) -> None:
     """Rename the WAL and snapshot files of an earlier cluster epoch to `epoch-<n>-…`.
 
-    If the operation is interrupted, the next call resumes it, because the last segment isn't
-    renamed until all other renames are durable.
+    The last segment is renamed only after all other renames are durable, so calling this function
+    again completes an interrupted operation.
     """
     with wrap_os_errors("the Raft log of an earlier epoch"):
         names = sorted(n for n in await disk.names() if not n.endswith(TEMPORARY_SUFFIX))
@@ -139,8 +141,8 @@ class WriteAheadLog:
     ) -> tuple[WriteAheadLog, RecoveredLog]:
         """Recover or create the WAL in the directory, and return it with the recovered state.
 
-        A torn write at the end of the WAL is copied to a separate file and then truncated.
-        Snapshots that the WAL doesn't reference are deleted.
+        A torn write at the end of the WAL is copied to a separate file and then removed from the
+        log. Snapshots that the WAL doesn't reference are deleted.
 
         Args:
             segment_bytes: The size of new segments. A segment is enlarged if needed to fit a single
@@ -171,8 +173,9 @@ class WriteAheadLog:
     async def write(self, batches: Sequence[PersistBatch]) -> None:
         """Write the Raft core's batches in order, and return once they are durable.
 
-        Up to `limits.WAL_BATCH_MAX` bytes of batches are grouped into one write and one fsync. If
-        only the commit index has changed, it is deferred until the next write.
+        Batches totaling up to `limits.WAL_BATCH_MAX` bytes are combined into a single write and
+        fsync. If nothing but the commit index has changed, the new index is not persisted until the
+        next write.
 
         Raises:
             StorageError: With reason `full` if the disk is full. Some of the batches may have been
@@ -380,8 +383,8 @@ class WriteAheadLog:
 
         Zeroing the tail in place is risky, because power loss during that write could leave bytes
         that look like corruption. The segment is therefore replaced with a repaired copy, unless
-        there is no space for one. If an in-place repair is interrupted, the worst outcome is that
-        the WAL is quarantined on the next start.
+        there isn't enough disk space for the copy. If an in-place repair is interrupted, the worst
+        outcome is that the WAL is quarantined on the next start.
         """
         name = segment_name(tail.sequence)
         if tail.used > tail.end:
@@ -434,7 +437,7 @@ class _PreparedSegment(msgspec.Struct, frozen=True):
 def _groups(batches: Sequence[PersistBatch]) -> Iterator[list[PersistBatch]]:
     """Split the batches into groups of up to `limits.WAL_BATCH_MAX` bytes, one per write.
 
-    A batch that exceeds the limit forms a group of its own.
+    A batch that exceeds the limit is placed in a group by itself.
     """
     group: list[PersistBatch] = []
     size = 0

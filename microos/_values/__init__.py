@@ -4,18 +4,20 @@
                ▲       with tags                                              ▲
              Shape ◀──────────────── the declared type ───────────────────────┘
 
-The writer walks a value guided by the `Shape` of its declared type, so that only declared fields
-are serialized. Anything that plain data can't express is written as a tag (`tags.py`). pydantic
-validates the types that involve pydantic, and msgspec validates the rest. Every value is
-round-tripped before it leaves the process, so lossy encodings are detected at the sender.
+The writer traverses a value according to the `Shape` of its declared type, so undeclared fields are
+never serialized. Information that plain data can't represent is encoded as a tag (`tags.py`). Types
+that use pydantic models or annotations are validated by pydantic, and all other types by msgspec.
+Every value is encoded and then decoded again before it is sent, so that the sender detects any
+lossy encoding.
 
 Invariants:
 
 - A codec runs application code (validators, properties, `__post_init__`), so it must be called in
-  the application's thread, never in the node's.
-- Error messages give a value's location and type, but never quote the value.
+  the application's thread, never in the node's thread.
+- Error messages include the location and type of an invalid value, but never the value itself.
 
-Protocol messages use `microos._base.codec` instead, whose encoding is canonical.
+Protocol messages don't use this package. They are serialized by `microos._base.codec`, which
+produces a canonical encoding.
 """
 
 from microos._values.codec import UNTYPED, Codec, codec_of, json_schemas

@@ -122,8 +122,8 @@ class Codec(Generic[T]):
     def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
         """Encode a call argument, leaving its validation to the callee.
 
-        A dict or an ORM object passed in place of a record is validated here nonetheless, because
-        only validation strips its undeclared fields.
+        As an exception, a dict or an ORM object that is passed in place of a record is validated
+        immediately, because validation is the step that removes undeclared fields.
 
         Raises:
             TypeError: If the value can't be encoded, or doesn't survive a round trip.
@@ -356,11 +356,12 @@ def _write_model(model: Any, format: Format) -> Any:
 def _validate_models(plain: Any, format: Format, validate: Callable[[Any], Any]) -> Any:
     """Validate tagged data, and restore each model's `model_fields_set`.
 
-    Every field is transmitted, because a default may be random or differ between versions. Even so,
-    an unset field must bypass validation where possible: defaults are often invalid (as in `name:
-    str = None`), and validators may inspect `model_fields_set`. The first pass therefore omits the
-    fields that still had their default values, and later passes add back any field whose default
-    turns out to differ from the transmitted value.
+    Every field is transmitted, because a default value may be random or may differ between
+    application versions. However, unset fields must bypass validation where possible, because
+    defaults often don't match the declared type (as in `name: str = None`) and validators may
+    inspect `model_fields_set`. The first validation pass therefore omits the fields that the sender
+    left at their default values. Later passes add back any field whose local default differs from
+    the transmitted value.
     """
     writer, marked = ValueWriter(format, _write_model), collect_unset_maps(plain, [])
     omit = {

@@ -1,7 +1,7 @@
 """Shapes: simplified type hints that describe just the structure needed for serialization.
 
-A shape describes a value's fields and items. It leaves constraints to the validator, and can be
-built for any type hint. Recursive types produce cyclic shapes.
+A shape describes a value's fields and items. It doesn't include constraints, which are enforced by
+the validator. A shape can be built for any type hint. Recursive types produce cyclic shapes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@
     {"$microos.dict": [[1, "a"]]}                      keys that the format doesn't support
     {"city": null, "$microos.unset": {"city": true}}   a model's unset fields
 
-Most values need no tags, so programs in other languages can read them as ordinary MessagePack or
-JSON. The approach follows MongoDB's Extended JSON.
+Most values are encoded without tags, so programs written in other languages can read them as
+ordinary MessagePack or JSON. The design is modeled on MongoDB's Extended JSON.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def is_tag(plain: Any) -> bool:
 def resolve_tags(plain: Any, omit: FieldIds = ()) -> Any:
     """Return a copy of plain data with each tag replaced by the value that it encodes.
 
-    A malformed tag can raise any exception.
+    If a tag is malformed, this function may raise an exception of any type.
 
     Args:
         omit: The fields to leave out.

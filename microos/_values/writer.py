@@ -30,8 +30,8 @@ from microos._values.shapes import (
 from microos._values.tags import PREFIX, UNSET, tag
 
 Format = Literal["msgpack", "document", "json"]
-"""The target format. A config `document` allows only string keys, and JSON additionally can't
-represent bytes, NaN or infinity.
+"""The target format. The `document` format, which is used for configuration, requires string keys.
+JSON has the same restriction, and also can't represent bytes, NaN or infinity.
 """
 
 _MISSING: Any = object()
@@ -350,9 +350,9 @@ def differences(
 ) -> Iterator[tuple[str, bool]]:
     """Yield the paths at which a value differs from its round-tripped copy.
 
-    Each path is paired with a flag that is true if the difference lies within an already validated
-    object, which means that the round trip corrupted the value. Otherwise, a validator merely
-    normalized its input.
+    Each path is paired with a flag. The flag is true if the difference is inside an object that had
+    already been validated, which means that the round trip corrupted the value. It is false if a
+    validator merely normalized the input.
     """
     if shape.kind == "union":
         shape = member_for(before, shape) or ANY

@@ -11,9 +11,9 @@
 
 Writes with `if_absent` or `if_version` are linearizable across all nodes.
 
-`Bucket` validates arguments and encodes and decodes values. Its subclasses store the entries
-(`ring/entry.py`): `RingBucket` in the cluster's memory, `DurableBucket` in the Raft log, and
-`ServerBucket` on an external server such as Redis.
+`Bucket` validates arguments and encodes and decodes values. Subclasses implement the storage of
+entries (`ring/entry.py`): `RingBucket` stores them in the cluster's memory, `DurableBucket` in the
+Raft log, and `ServerBucket` on an external server such as Redis.
 """
 
 from __future__ import annotations
@@ -106,11 +106,11 @@ class Bucket(Handle, Generic[T]):
     """A namespace of keys in the key-value store, whose values all have type `T`.
 
     Don't instantiate this class directly; call `node.kv.bucket`. Keys are strings (stored as UTF-8)
-    or bytes, from 1 to 1,024 bytes long, and an encoded value may be up to 1 MiB. Values are
-    validated against the bucket's type whenever they are written or read.
+    or bytes, and must be 1 to 1,024 bytes long. The maximum size of an encoded value is 1 MiB.
+    Values are validated against the bucket's type whenever they are written or read.
 
-    In addition to the exceptions listed below, every operation raises `TypeError` or `ValueError`
-    for an invalid argument, `LimitError` for a key that is empty or too long, and
+    In addition to the exceptions documented for each method, every operation raises `TypeError` or
+    `ValueError` for an invalid argument, `LimitError` for a key that is empty or too long, and
     `UnauthorizedError` if the authorization policy denies access to the bucket.
 
     Reads can be cancelled safely at any time. A cancelled write may or may not take effect, as if
@@ -231,8 +231,9 @@ class Bucket(Handle, Generic[T]):
     ) -> dict[K, T]:
         """Return a dictionary of the values of `keys`, omitting any that don't exist.
 
-        The keys are read concurrently, in batched requests to each replica owner. Each value has
-        the same consistency as with `get`, but the result is not an atomic snapshot of all keys.
+        The keys are read concurrently, using batched requests to each replica owner. Each
+        individual read has the same consistency guarantees as `get`, but the result as a whole is
+        not an atomic snapshot.
 
         Args:
             keys: A collection of string or bytes keys.
@@ -286,10 +287,10 @@ class Bucket(Handle, Generic[T]):
         """Return an async iterator over (key, value) pairs, in byte order of the keys.
 
         Every key that exists throughout the scan is yielded exactly once, even if nodes join, leave
-        or fail. Keys that are written or deleted during the scan may or may not appear. The
-        iterator raises the same errors as `get`, and you can keep iterating afterward. If the
-        bucket contains keys that aren't valid UTF-8, pass a bytes prefix, because a scan with a
-        string prefix fails when it reaches one.
+        or fail. Keys that are written or deleted during the scan may or may not be included. The
+        iterator raises the same exceptions as `get`, and you can continue iterating after an
+        exception. If the bucket contains keys that aren't valid UTF-8, pass the prefix as bytes,
+        because a scan with a string prefix fails when it encounters such a key.
 
         Args:
             prefix: Yield only the keys that start with this prefix. Defaults to all keys. Keys are
@@ -331,9 +332,9 @@ class Bucket(Handle, Generic[T]):
     def watch(self, key: str | bytes) -> KeyWatch[Item[T] | None]:
         """Return an async iterator that yields the current state of a key and then each change.
 
-        A state is an `Item`, or None if the key doesn't exist. A slow consumer skips intermediate
-        states but always receives the latest one. While the key's replicas are unreachable, the
-        iterator waits instead of raising an error.
+        Each state is an `Item`, or None if the key doesn't exist. A slow consumer skips
+        intermediate states but always receives the latest one. While the key's replicas are
+        unreachable, the iterator waits instead of raising an error.
 
         Args:
             key: The key, as a string or bytes.
@@ -446,7 +447,7 @@ class Bucket(Handle, Generic[T]):
         """Store several values in batched requests, and return the new version of each key.
 
         This is not a transaction. Each value is written independently, as if by `put`, so a
-        concurrent reader may see some of them before the others.
+        concurrent reader may observe some of the new values before the rest have been written.
 
         Args:
             values: A mapping from string or bytes keys to values of the bucket's type.
@@ -543,9 +544,9 @@ class Bucket(Handle, Generic[T]):
     ) -> T:
         """Atomically replace a value with `change(value)`, and return the new value.
 
-        Concurrent updates of a key are serialized across the cluster, and those from the same node
-        are batched into a single write. If `change` raises an exception, it propagates to the
-        caller and the value is left unchanged.
+        Concurrent updates to a key are serialized across the cluster, and updates issued by the
+        same node are batched into a single write. Any exception raised by `change` propagates to
+        the caller, and the stored value is left unchanged.
 
         Args:
             key: The key, as a string or bytes.
@@ -639,7 +640,8 @@ class Bucket(Handle, Generic[T]):
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
         """Set a new TTL on a key. Return True if the key exists and False if it doesn't.
 
-        The stored bytes are not decoded or changed, so the bucket's type doesn't matter.
+        The stored value is neither decoded nor modified, so it doesn't have to match the bucket's
+        type.
 
         Args:
             key: The key, as a string or bytes.

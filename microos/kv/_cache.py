@@ -5,14 +5,15 @@
         └───────────────────┴──────────────────┘ expiry, invalidation, release of the claim
 
 A *claim* is a lease on a missing key. Only the caller that holds the claim loads the value, while
-other callers watch the key until the claim is replaced or removed. Every transition is a
-conditional write. A loader can store its value only while its own claim is still in place, so a
-load that started before an invalidation never fills the cache. Claims have a TTL, so a loader that
-crashes delays the other callers but can't block them indefinitely.
+other callers watch the key until the claim is replaced or removed. Every state transition is a
+conditional write. A loader can store its result only if it still holds the claim, so a load that
+started before an invalidation never populates the cache with a stale value. Claims have a TTL, so a
+loader that crashes delays the other callers but can't block them indefinitely.
 
-A failed load replaces its claim with a failure marker. The callers that were already waiting treat
-that marker as a shared claim and load concurrently, because otherwise each would have to wait for
-every earlier caller to fail in turn. A new caller replaces the marker with a claim of its own.
+When a load fails, the claim is replaced with a failure marker. Callers that were already waiting
+treat the marker as a shared claim and load the value concurrently; otherwise, each of them would
+have to wait for all earlier callers to fail one after another. A caller that arrives later replaces
+the marker with a new claim.
 
 | content | meaning |
 |---|---|
@@ -113,7 +114,7 @@ class ResultCache(msgspec.Struct, eq=False):
 class CacheLookup:
     """The state of a single cached call's lookup. Always call `close`, even if the call fails.
 
-    A lookup can be created in any thread, but its methods must run in the node's thread.
+    A lookup can be created from any thread, but its methods must run in the node's thread.
     """
 
     def __init__(self, cache: ResultCache, key: bytes) -> None:
@@ -134,9 +135,10 @@ class CacheLookup:
     async def find(self) -> bytes | None:
         """Return the cached value, or None if the caller must load it.
 
-        If another caller is already loading the value, wait for its result. If the returned value
-        can't be decoded, call `find` again to treat it as a cache miss. If the key-value store
-        fails or the wait times out, return None without acquiring a claim.
+        If another caller is already loading the value, this method waits for the result. If the
+        returned value can't be decoded, the caller should call `find` again, which then treats that
+        value as a cache miss. If a key-value store operation fails or the wait times out, this
+        method returns None without acquiring a claim.
         """
         self.is_settled = False
         with suppress(MicroosError):

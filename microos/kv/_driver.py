@@ -4,12 +4,14 @@
       ▲                 │ done
       └── rescheduled ──┘
 
-Requests that operations send to the same node in one event loop iteration travel in a single
-`RingRequestBatch`, so under load dozens of requests share the cost of one call. A lone request is
-sent immediately. Incoming requests are bounded and never block, so the task that reads the link
-serves them inline. Only conditional writes and change polls have deferred responses.
+Requests sent to the same node during one event loop iteration are combined into a single
+`RingRequestBatch`, so under load the cost of one RPC is amortized over dozens of requests. When
+there is only one request, it is sent immediately. Handling an incoming request takes a bounded
+amount of work and never blocks, so requests are served inline by the connection's reader task.
+Responses are deferred only for conditional writes and long polls.
 
-Each class of request has its own endpoint, and therefore its own concurrency limit (`ENDPOINTS`).
+Each category of request has its own endpoint, and therefore its own concurrency limit
+(`ENDPOINTS`).
 
 The simulator's `cores` layer runs this driver on its event heap (`tests/sim/store_driver.py`).
 """
@@ -223,8 +225,9 @@ class StoreDriver:
     def is_ready(self) -> bool:
         """Whether this process is in the ring and every slot is fully replicated.
 
-        Unlike the node's readiness (`_handover.py`), this describes the whole ring and can become
-        false again. A node that owns no keys only waits for the ring to exist.
+        Unlike the node's readiness (`_handover.py`), this property reflects the state of the whole
+        ring and can revert to false. On a node that owns no keys, it is true as soon as the ring
+        exists.
         """
         if not self._participates:
             return self._kernel.ring.current()[0].number > 0
@@ -607,8 +610,8 @@ class StoreDriver:
     def under_replicated(self) -> int:
         """The number of slots that may lack a replica.
 
-        All slots count until this node has joined the ring, because a smaller ring could be fully
-        in sync and still hold only one replica of each key.
+        Until this node has joined the ring, all slots are reported as under-replicated, because a
+        ring with fewer members could be fully in sync and still have just one replica of each key.
         """
         core = self.core
         if self._participates and all(member.owner != core.me for member in core.ring.members):

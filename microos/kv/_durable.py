@@ -6,9 +6,10 @@
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
     leader  ─▶ `DurableTick` when a key is due to expire, or when its quota differs
 
-The version check alone makes an update atomic. Updates of a key queue for a *turn* at the leader
-only to reduce contention, which would otherwise let the nodes closest to the leader starve the
-others. It is therefore safe for an update to proceed without a turn or after its turn has expired.
+The version check is sufficient to make an update atomic. Updates to the same key also queue for a
+*turn* at the leader, but the sole purpose of this queue is to reduce contention: without it, the
+nodes closest to the leader would starve the other nodes. It is therefore safe for an update to
+proceed without a turn, or after its turn has expired.
 """
 
 from collections import deque
@@ -48,8 +49,9 @@ from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
 
 TICK_INTERVAL_MAX = 5.0
-"""Maximum seconds between commands while any key has a TTL. A new leader resumes from the timestamp
-of the last Raft log entry, so this bounds how much an election can extend a TTL.
+"""The maximum interval between commands, in seconds, while any key has a TTL. A new leader's clock
+resumes from the timestamp of the last Raft log entry, so this interval limits how long a leader
+election can delay a key's expiry.
 """
 
 TICK_INTERVAL_MIN = 0.02
@@ -233,8 +235,8 @@ class DurableStore:
     async def require_data_dir(self, bucket: str, deadline: float) -> None:
         """Wait until a majority of the voters have a data directory.
 
-        From then on, every commit is persisted by at least one voter that takes part in every later
-        election.
+        Once this condition holds, every committed entry is persisted by at least one voter in any
+        future election quorum.
 
         Raises:
             RejectedError: If no member has a data directory.

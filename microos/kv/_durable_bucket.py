@@ -58,8 +58,8 @@ class DurableBucket(Bucket[T]):
     async def _begin(self, wait: float, *, writes: bool) -> float:
         """Check that an operation may proceed, and return its deadline.
 
-        The first write reserves the bucket's name, so that no node can use it for an in-memory
-        bucket afterward.
+        The first write reserves the bucket's name, so that no node can use that name for an
+        in-memory bucket afterward.
         """
         deadline, store = self._clock.now() + wait, self._store
         await self._kernel.log.wait_joined(deadline)

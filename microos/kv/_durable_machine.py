@@ -3,17 +3,19 @@
     write ─▶ condition holds? ─▶ within the quota? ─▶ all of its keys change, or none
     tick  ─▶ advances the clock, so that keys expire even when nobody writes
 
-Only nodes with a Raft log replica store the keys. Every node stores the bucket names, so that it
-can distinguish durable buckets from in-memory ones without a network request.
+The keys are stored only on nodes that have a Raft log replica. The bucket names are stored on every
+node, so that any node can distinguish durable buckets from in-memory ones without a network
+request.
 
 Invariants:
 
-- A version is the write's revision followed by the key's position in the command. Revisions include
-  the cluster epoch, so a version is never reused, even after a recovery or a restore.
-- TTLs are measured on the state machine's own clock, which follows the Raft log's timestamps within
-  one cluster epoch. A restored key therefore retains its remaining TTL, regardless of the
-  timestamps in its new cluster.
-- Command results never contain values, because results are cached in sessions, which are also
+- A key's version consists of the write's revision followed by the key's position within the
+  command. Revisions include the cluster epoch, so a version is never reused, even after a recovery
+  or a restore.
+- TTLs are measured on the state machine's own clock, which advances with the Raft log's timestamps
+  but doesn't jump when the cluster epoch changes. A key restored from a backup therefore retains
+  its remaining TTL, regardless of the new cluster's timestamps.
+- Command results never contain values, because results are cached in session state, which is also
   replicated to client nodes.
 """
 
@@ -45,8 +47,8 @@ KEYS_MACHINE = 8
 NAMES_MACHINE = 9
 
 EXPIRED_MAX = 1024
-"""The maximum number of expired keys that one command removes, so that a mass expiry doesn't block
-the event loop. Expired keys that haven't been removed yet are already treated as absent.
+"""The maximum number of expired keys removed per command. The limit prevents a mass expiry from
+blocking the event loop. Expired keys that haven't been removed yet are already treated as absent.
 """
 
 Name = Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]

@@ -1,14 +1,14 @@
 """Hash Python values, including their types, into cache keys that are stable across processes.
 
-Two values have the same fingerprint only if a function could not distinguish them by their types
-and contents. That is stricter than `==`: `1`, `1.0` and `True` differ, as do equal datetimes with
-different UTC offsets and equal dicts with different key orders. An unnecessary distinction costs
-one cache miss, whereas a collision would return another call's result. For the same reason the hash
-is SHA-256, and objects that can't be inspected are rejected.
+Two values have the same fingerprint only if their types and contents are indistinguishable. This is
+stricter than `==`: `1`, `1.0` and `True` differ, as do equal datetimes with different UTC offsets
+and equal dicts with different key orders. Treating equivalent values as different merely causes a
+cache miss, whereas a collision would make the cache return the result of a different call. To avoid
+collisions, the hash function is SHA-256, and objects that can't be inspected are rejected.
 
-The contents of a subclass are read through its built-in base class, because an overridden method
-may hide some of them. For example, `items()` on Flask's `request.args` yields only the first value
-of each key.
+Instances of subclasses of built-in types are read using the base class's methods, because an
+overridden method may hide part of the contents. For example, `items()` on Flask's `request.args`
+yields only the first value of each key.
 """
 
 from __future__ import annotations

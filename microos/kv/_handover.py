@@ -1,8 +1,8 @@
 """Decides when a starting node's replicas are ready and when a draining node's handover is done.
 
-Both conditions are derived from the ring. The data itself is transferred by anti-entropy: a
-draining node withdraws from the ring, the new owners pull its slots, and the Raft leader commits
-each slot's handover once the new owners are in sync.
+Both conditions are derived from the ring state. The data itself is transferred by anti-entropy: a
+draining node withdraws from the ring, the new owners pull the data for that node's slots, and the
+Raft leader commits each slot's handover once the new owners are in sync.
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ def missing_replicas(kernel: Kernel, core: StoreCore) -> str:
     """Return why this node's replicas aren't ready, or an empty string if they are.
 
     A node also waits while the replicas of a crashed owner are being replaced, so that a rolling
-    deployment doesn't proceed to stop a second owner of the same slots. It doesn't wait for slots
-    that only an operator can repair, because that would prevent every new process from becoming
-    ready.
+    deployment doesn't stop a second owner of the same slots. The node doesn't wait for slots that
+    require manual repair, because doing so would prevent every new process from becoming ready.
     """
     ring, me, anti_entropy = core.ring, core.me, core.anti_entropy
     if ring.paused == PAUSE_REASON:

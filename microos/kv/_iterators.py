@@ -33,9 +33,9 @@ REREAD_BACKOFF = Backoff(0.005, WATCH_RETRY_DELAY)
 class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
     """An async iterator over key-value pairs, as returned by `Bucket.scan`.
 
-    Don't instantiate this class directly. It fetches one page of keys at a time, so you can stop
-    early without reading the whole bucket. If fetching an item fails or is cancelled, you can
-    continue iterating afterward.
+    Don't instantiate this class directly. The iterator fetches one page of keys at a time, so you
+    can stop early without reading the whole bucket. If fetching an item fails or is cancelled, you
+    can continue iterating afterward.
 
     Example:
         >>> users = node.kv.bucket("users", int)
@@ -92,8 +92,9 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 class KeyWatch(ClosableIterator[S]):
     """An async iterator over the successive states of a key, as returned by `Bucket.watch`.
 
-    Don't instantiate this class directly. The first state is the current one, and iteration
-    continues until you close the watch. Waiting for the next state can be cancelled safely.
+    Don't instantiate this class directly. The iterator yields the key's current state first, and
+    then yields changes until you close the watch. It is safe to cancel a task that is waiting for
+    the next state.
 
     Example:
         >>> jobs = node.kv.bucket("jobs", str)

@@ -46,9 +46,9 @@ class KvStatistics(msgspec.Struct, frozen=True):
     ring_epoch: int
     """The ring's current epoch, or 0 before the ring has formed."""
     under_replicated: int
-    """The number of slots in the whole ring that may be missing a replica on a live node. While it
-    is 0, any single node can stop without losing data. A new node reports all slots until it has
-    joined the ring.
+    """The number of slots in the whole ring that may have too few live replicas. When this number
+    is 0, any single node can be stopped without data loss. A new node reports all slots as
+    under-replicated until it has joined the ring.
     """
     slots: int
     """The number of slots that this node owns."""
@@ -137,11 +137,11 @@ class Kv(Handle):
     ) -> Bucket[Any]:
         """Return a handle to a bucket. This performs no I/O, and buckets need not be created first.
 
-        A bucket is either durable or in-memory, and the first durable write reserves its name
-        permanently. Operations raise `RejectedError` with the reason `bucket_kind` if you use a
-        reserved name without `durable=True`, or pass `durable=True` for a name that has keys in
-        memory. The reason is `no_data_dir` if the bucket is durable but the voters have no data
-        directory.
+        A bucket is either durable or in-memory. The first write to a durable bucket permanently
+        reserves the bucket's name. Operations raise `RejectedError` with the reason `bucket_kind`
+        if you use a reserved name without `durable=True`, or if you pass `durable=True` for a
+        bucket that already contains in-memory keys. They raise `RejectedError` with the reason
+        `no_data_dir` if the bucket is durable but the voters have no data directory.
 
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
@@ -176,7 +176,8 @@ class Kv(Handle):
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
         """Return a handle to a bucket without having to know whether it is durable.
 
-        This is meant for tools that have only the bucket's name. It performs no I/O.
+        This method is intended for tools that know nothing about a bucket except its name. It
+        performs no I/O.
 
         Args:
             name: The bucket's name.
@@ -215,7 +216,7 @@ class Kv(Handle):
     def last_loss(self) -> DataLoss | None:
         """Return the most recent loss of in-memory application data, or None if there was none.
 
-        This reads the node's copy of the cluster state and performs no I/O.
+        This method reads the node's local copy of the cluster state and performs no I/O.
         """
         return self._losses.last
 
@@ -227,8 +228,8 @@ class Kv(Handle):
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
 
-        Unlike the condition of `Node.wait_ready`, this one covers the whole cluster and can become
-        false again later.
+        Unlike `Node.wait_ready`, this method waits for a cluster-wide condition, which may later
+        become false again.
         """
         await self._driver.wait_ready()
 
@@ -244,8 +245,8 @@ class Kv(Handle):
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all non-empty buckets, whether durable or in-memory.
 
-        Buckets that the authorization policy doesn't let this application read are omitted. Each
-        bucket can cost a request to every replica owner, so the result is limited to 100 names.
+        The result omits buckets that this application isn't authorized to read. It is limited to
+        100 names, because finding each bucket may require a request to every replica owner.
 
         Args:
             timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
@@ -277,9 +278,9 @@ class Kv(Handle):
     async def force_remove(self, node: str, *, timeout: float | None = None) -> int:
         """Permanently remove a dead node from the ring, giving up any data that only it held.
 
-        Dead nodes are normally replaced automatically. You need this only if so many replica owners
-        died together that a slot has lost its quorum. A process that has been removed this way can
-        never own slots again.
+        Dead nodes are normally replaced automatically. You need this method only if a slot has lost
+        its quorum because several of its replica owners failed at the same time. A process that has
+        been force-removed can never own slots again.
 
         Args:
             node: The dead node's name or ID.

@@ -3,10 +3,11 @@
     owner   ── starts or stops holding application data ──▶ log
     ring    ── a slot lost all its owners, and one of them held data ──▶ leader ──▶ log
 
-The record is stored in the Raft log because, after a loss, no surviving process would otherwise
-know that the data had existed. Caches and microos's internal buckets don't count as application
-data. Owners report once per second and on shutdown, so a loss goes undetected if an owner crashes
-within a second of storing its first key.
+Losses are tracked in the Raft log because otherwise no surviving process would know that the lost
+data had ever existed. Caches and microos's internal buckets don't count as application data. Each
+owner checks once per second, and again on shutdown, whether it holds application data, and reports
+any change. A loss can therefore go undetected if an owner crashes within a second of storing its
+first key.
 """
 
 from contextlib import suppress
@@ -30,8 +31,8 @@ MACHINE_NUMBER = 10
 HOLDERS_MAX = 4 * limits.RING_MEMBERS_MAX
 
 EMPTY_AFTER = 10.0
-"""Seconds for which an owner must store no application data before it reports being empty. Without
-this delay, short-lived keys would cause a steady stream of Raft commands.
+"""Seconds that an owner waits after its last application data is removed before reporting that it
+is empty. Without this delay, short-lived keys would cause a steady stream of Raft commands.
 """
 
 COMMIT_TIMEOUT = 5.0
@@ -120,8 +121,8 @@ class DataLossReporter:
         self.machine = DataLossMachine()
         self._previous = self._ring = kernel.ring.current()[0]
         self._unrecorded: list[DataLoss] = []
-        """Losses that haven't been committed yet. Every member tracks them in case it is
-        elected.
+        """Losses that haven't been committed yet. Every member tracks them, because any member may
+        become the leader.
         """
         self._held_at = self._clock.now()
         kernel.machines.register(self.machine, lambda event: None)

@@ -94,8 +94,8 @@ def _expiration_time(ttl_ms: int) -> int:
 class MemcachedBuckets(ServerBuckets):
     """Buckets stored on a memcached server, usable without a node.
 
-    This requires the `memcached` extra. memcached can't list its keys, so `Bucket.scan` raises
-    `RejectedError`. Connections are opened on first use.
+    This class requires the `memcached` extra. memcached doesn't support listing keys, so
+    `Bucket.scan` raises `RejectedError`. Connections are opened on first use.
 
     Args:
         address: The server's address, as `HOST:PORT`. Defaults to `localhost:11211`.

@@ -46,7 +46,8 @@ class _MemoryBucketBackend(BucketBackend):
 class MemoryBuckets(ServerBuckets):
     """Buckets stored in this process's memory, for testing code without starting a node.
 
-    Each instance has its own data, which all the buckets created from it share.
+    Each instance is an independent store. Buckets with the same name share their data only if they
+    were created from the same instance.
 
     Example:
         >>> buckets = microos.kv.MemoryBuckets()

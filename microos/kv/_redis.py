@@ -64,8 +64,8 @@ class _RedisBucketBackend(BucketBackend):
 class RedisBuckets(ServerBuckets):
     """Buckets stored on a Redis server, usable without a node.
 
-    This requires the `redis` extra. Keys are stored as `BUCKET:KEY`, and connections are opened on
-    first use.
+    This class requires the `redis` extra. Keys are stored as `BUCKET:KEY`, and connections are
+    opened on first use.
 
     Args:
         url: A URL for `redis.Redis.from_url`, which may include a user, a password and a database

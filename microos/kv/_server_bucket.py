@@ -3,12 +3,12 @@
     async method    ─▶ worker thread ─▶ backend client          in trio and asyncio
     blocking method ──────────────────▶ backend client          in threads
 
-Each value is stored as an entry (`ring/entry.py`) that includes its version and its expiry in Unix
-milliseconds. Versions, conditional writes and millisecond TTLs therefore work on every backend,
-without a node.
+Each value is stored as an entry (`ring/entry.py`) that includes the version and the expiration time
+as a Unix timestamp in milliseconds. Versions, conditional writes and millisecond TTLs therefore
+work on every backend, and don't require a running node.
 
-Unlike the cluster's buckets, these have no consistency levels, a write can't be retried by its
-version, and a watch polls the key once per second.
+Unlike the cluster's buckets, these buckets don't support consistency levels or idempotent retries
+with the `version` argument. Watches are implemented by polling the key once per second.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class BucketBackend(Protocol):
     def write_if(self, key: bytes, entry: bytes | None, ttl_ms: int, version: bytes) -> bytes:
         """Write or delete an entry if the key has `version`, and return the version found.
 
-        `NO_VERSION` stands for a missing or expired entry.
+        A missing or expired entry is represented by `NO_VERSION`.
         """
 
     def delete(self, key: bytes) -> None: ...

@@ -1,8 +1,8 @@
 """The read and write steps of an atomic update on the ring.
 
-Updates from different nodes are serialized at the key's coordinator. An update's read queues there
-behind earlier updates, and the coordinator then delays other conditional writes until this update's
-write has arrived (`ring/conditional_write.py`).
+Updates from different nodes are serialized at the key's coordinator. The coordinator queues each
+update's read behind earlier updates. After serving the read, it delays other conditional writes to
+the key until the corresponding write arrives (`ring/conditional_write.py`).
 """
 
 from __future__ import annotations

@@ -2,14 +2,14 @@
 
     KeyWatch ─▶ wait_for_newer ─▶ watched key ◀─ headers ─ stream ◀─▶ owner (`ring/watchers.py`)
 
-Regardless of how many keys a stream covers, it has at most two calls in flight: a
+Each stream has at most two calls in flight, regardless of the number of watched keys: a
 `WatchKeysRequest` that adds and removes keys, and a `PollKeysRequest` that waits for changes. A
-reported change is only a hint to reread the key.
+change notification is merely a hint that the key should be reread.
 
-A key is watched on all of its live owners. Every acknowledged write reaches at least one of them,
-so a watch doesn't depend on detecting that an owner has failed or missed a write. After any error
-the stream restarts and the owner reports the current entry header of every key, so that no change
-is lost and unchanged keys aren't reread.
+Each key is watched on all of its live owners. Every acknowledged write reaches at least one of
+those owners, so the watcher doesn't need to detect that an owner has failed or missed a write.
+After any error, the stream is reopened and the owner reports the current entry header of every
+watched key. This ensures that no change is missed, without rereading unchanged keys.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ REREAD_INTERVAL = 1.0
 """The fallback polling interval, in seconds, for a key whose changes may go unreported."""
 
 LINGER = 5.0
-"""Seconds between sweeps for idle watches. A key remains watched for one to two intervals after its
-last waiter leaves.
+"""Seconds between sweeps for idle watches. A key remains watched for one to two intervals after the
+last task has stopped waiting on it.
 """
 
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]

@@ -6,20 +6,24 @@
     hand over  this node no longer owns a slot: write what the owners lack to them, then drop it
     purge      remove old tombstones, once *every* owner has them
 
-A source counts if its replica is in sync and it has seen the slot's current position. With N owners
-and a write quorum of W, any N - W + 1 sources together hold every acknowledged write. A later
-writer learns that the slot has changed, and retries on the new owners.
+A source replica counts toward a fill if it is in sync and its owner has seen the slot's latest
+ownership change. With N owners and a write quorum of W, every acknowledged write is stored on at
+least one of any N - W + 1 sources. Subsequent writers are notified that the slot's ownership has
+changed, and retry on the new owners.
 
-A replica also adopts each source's GC watermark (`store.py`). An entry at or below the watermark
-that no in-sync source has may predate a purged tombstone, so it is dropped when the fill completes.
-If a later source has a higher watermark, the fill starts over.
+A replica that is being filled also adopts each source's GC watermark (`store.py`). If a local
+entry's version is at or below the watermark and no in-sync source stores the key, the key may have
+been deleted and its tombstone purged. Such entries are dropped when the fill completes. If a
+subsequent source reports a higher watermark, the fill restarts.
 
 The age at which tombstones are purged depends on memory pressure:
 
-- Normally it is `tombstone_window`. Purging raises the watermark, so older writes at consistency
-  level `one` are lost if a partition has kept them from the other owners until then.
-- While tombstones exceed their share of memory, it is `drop_grace`, which allows in-flight writes
-  to finish, and it shrinks further as the pressure grows.
+- Normally, tombstones are purged after `tombstone_window`. Purging raises the watermark, so an
+  older write made at consistency level `one` is lost if a network partition has prevented it from
+  being replicated before the purge.
+- When tombstones exceed their share of the memory limit, they are purged after `drop_grace`, which
+  leaves time for in-flight writes to finish. This delay decreases further as memory pressure
+  increases.
 
 Correctness doesn't depend on either duration.
 """
@@ -54,9 +58,9 @@ TRANSFERS_MIN, TRANSFERS_MAX = 4, 64
 """The bounds on the number of concurrent slot transfers."""
 
 PAGES_IN_FLIGHT = 16
-"""Transfers are pipelined, with up to this many full pages in flight. Pipelining avoids a
-sequential round trip for each small slot, and the limit keeps large slots from saturating a slow
-link or monopolizing the event loop.
+"""The maximum number of full pages that pipelined transfers may have in flight. Pipelining avoids
+waiting for a separate round trip for each small slot, and the limit prevents large slots from
+saturating a slow link or monopolizing the event loop.
 """
 
 OUT_OF_MEMORY_RETRY_DELAY = 2.0
@@ -78,8 +82,9 @@ PURGE_INTERVAL = 0.25
 """Seconds between scans for tombstones to purge."""
 
 PURGE_SLOTS, PURGE_SLOTS_MAX = 16, 64
-"""The number of slots scanned for tombstones per interval, normally and under memory pressure.
-Severe pressure raises the second limit up to fourfold. Scanning takes about 50 ns per entry.
+"""The number of slots scanned for tombstones per interval under normal conditions and under memory
+pressure, respectively. Under severe memory pressure, `PURGE_SLOTS_MAX` is multiplied by a factor of
+up to four. Scanning takes about 50 ns per entry.
 """
 
 LEAVING_GRACE = 0.2
@@ -174,7 +179,8 @@ class AntiEntropy:
     def is_beyond_repair(self, slot: int) -> bool:
         """Return whether a slot is stuck until its dead owners return or are decommissioned.
 
-        If this node is filling the slot, it must also have merged all the reachable sources.
+        If this node is filling the slot, the slot isn't considered stuck until all reachable source
+        replicas have been merged.
         """
         ring, fill = self.replica.ring, self._fills.get(slot)
         if len(ring.replica_sets[slot]) == 1:
@@ -239,7 +245,8 @@ class AntiEntropy:
     def require_confirmation(self, slot: int, name: bytes) -> bool:
         """Mark an entry to be dropped unless a source replica confirms that it still exists.
 
-        Return False if the slot isn't being filled or its replica already counts toward quorums.
+        Return False if the slot isn't being filled, or if the local replica already counts toward
+        quorums.
         """
         fill = self._fills.get(slot)
         if fill is None or slot in self.replica.synced:
@@ -422,7 +429,8 @@ class AntiEntropy:
     def may_fetch(self, transfer: SlotPull, now: float) -> bool:
         """Return whether the rate limit allows a fetch. If not, call `transfer.fetch` later.
 
-        Each request is charged for a full page up front, and `fetched` refunds the difference.
+        Each request initially counts as a full page against the rate limit, and `fetched` later
+        refunds the unused portion.
         """
         if now < self._rate_limit_until - TRANSFER_BURST:
             self._throttled.append(transfer)
@@ -447,8 +455,8 @@ class AntiEntropy:
     def exchange_clocks(self) -> None:
         """Exchange clocks with the other owners, so that the first writes' delays can be measured.
 
-        Only the owners in the first ring epoch need this, because later owners exchange clocks
-        while filling their replicas. See `transit.py`.
+        This exchange is needed only in the first ring epoch, because owners that join later
+        synchronize their clocks while filling their replicas. See `transit.py`.
         """
         ring, me = self.replica.ring, self.replica.me
         if ring.number == 1 and me in ring.holdings:

@@ -3,21 +3,23 @@
     prepare(ballot) ─▶ W owners promise to reject older ballots, and return their entries
                        check the condition ─▶ accept(entry with that version) ─▶ W owners
 
-A later decision therefore always has a higher version than an earlier one, and a delayed accept has
-no effect because it is older than the entry that it would replace.
+Because versions serve as ballots, each committed write has a higher version than the previous one.
+A delayed accept request has no effect, because its version is lower than that of the stored entry.
 
-The newest entry found may not have reached a quorum yet. In that case it is first *renewed*, that
-is, rewritten under the new ballot. Under its old ballot it could arrive after a decision that
-didn't take it into account. Users still see its original version, which is stored in the entry
-(`entry.py`).
+The newest entry returned by the prepare phase may not have been replicated to a quorum yet. Before
+an operation can report such an entry, the entry is *renewed*, that is, rewritten under the new
+ballot. If it were replicated under its old ballot, it could reach a quorum after a later write that
+never observed it. Applications still see the original version, which is stored inside the renewed
+entry (`entry.py`).
 
-A write that one owner rejected may have been stored by another. Each attempt therefore remembers
-the ballots of the previous ones, so that a write that has already taken effect isn't applied twice.
+A write that was rejected by one owner may have been stored by another. The operation therefore
+records the ballots of its previous attempts, so that a retry doesn't reapply a write that has
+already taken effect.
 
-An *update* is a read-modify-write whose new value is computed on the requesting node. It takes two
-requests: the first runs the prepare phase and returns the entry, and the second carries the new
-value and reuses the ballot. In between, the first holds the front of the key's queue so that no
-other write can intervene.
+An *update* is a read-modify-write whose new value is computed on the requesting node. It consists
+of two requests: a read, which runs the prepare phase and returns the current entry, and a write,
+which carries the new value and reuses the read's ballot. Between the two requests, the front of the
+key's queue is reserved so that no other conditional write can intervene.
 
 Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (arXiv:1802.07000).
 """
@@ -62,26 +64,26 @@ from microos.ring.quorum import QuorumTracker
 from microos.ring.ring import ReplicaOwner
 
 CONFLICT_BACKOFF = Backoff(0.005, 0.2)
-"""Two conditional operations on one key can preempt each other's ballots. A random delay lets one
-of them finish first."""
+"""The backoff before retrying after a ballot conflict. Concurrent conditional operations on the
+same key can preempt each other's ballots, and a random delay lets one operation finish first.
+"""
 
 
 UPDATE_HOLD = 0.25
 """Seconds for which the front of a key's queue is reserved for the write that completes an update.
-This must cover a round trip plus the caller's update function. A write that arrives later is still
-safe, because its version check fails if another write has intervened.
+This period must be long enough for a network round trip and a call to the application's update
+function. It is still safe for the write to arrive late, because its version check fails if another
+write has intervened.
 """
 
 REJECTED_BALLOT_WAIT = 0.25
-"""Seconds to wait for the remaining owners after one has rejected the ballot. If a remaining owner
-is unreachable, only a retry with a higher ballot can succeed.
+"""Seconds to wait for the remaining owners after one owner has rejected the ballot. If one of the
+remaining owners is unreachable, the operation can't succeed unless it retries with a higher ballot.
 """
 
 
 class ConditionalWrite(RingOperation, eq=False, kw_only=True):
-    """A conditional write or, if `entry` is None, a read that ensures a quorum stores its
-    result.
-    """
+    """A conditional write or, if `entry` is None, a read that replicates its result to a quorum."""
 
     entry: bytes | None
     """The entry to write, in wire format and without a version, or None for a read."""
@@ -138,8 +140,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         """Return whether this write can skip the prepare phase by reusing the ballot of `read`.
 
         The ballot is reusable if the slot's owners are unchanged and nothing has been accepted
-        under it. If the entry that `read` returned fails the version check, a new prepare phase is
-        needed to fetch the current entry.
+        under that ballot. If the entry that `read` returned fails the version check, a new prepare
+        phase is needed to fetch the current entry.
         """
         return (
             self.entry is not None
@@ -191,8 +193,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     def _retry_if_lost(self, now: float) -> None:
         """Retry after a random delay if this ballot can no longer reach a quorum.
 
-        The accept phase first waits for all responses, because the attempt is only known to have
-        had no effect if no owner stored the entry.
+        In the accept phase, the operation waits for all responses before retrying, because it can't
+        rule out that the attempt took effect until it knows that no owner stored the entry.
         """
         if self.votes.possible or (
             self._accepting is not None and (self._outstanding or self._to_retry)

@@ -5,9 +5,9 @@
     time ──────────────▶ anti-entropy ─┘          └─▶ responses  deferred, to other nodes
     serve(request) ────▶ replica ──▶ immediate response
 
-Requests to the local replica are served by a direct call. A key's first live owner coordinates its
-conditional writes and runs them one at a time. Nodes may disagree about which owner that is, in
-which case Paxos ballots keep the result correct.
+Requests to the local replica are handled by a direct method call. The first live owner of a key
+acts as the coordinator for the key's conditional writes and executes them one at a time. If nodes
+disagree about which owner is the coordinator, Paxos ballots still guarantee correctness.
 """
 
 from __future__ import annotations
@@ -131,7 +131,8 @@ class LiveMembersChanged(msgspec.Struct, frozen=True):
 class SendRingRequest(msgspec.Struct, frozen=True, gc=False):
     """Send a request to an owner.
 
-    The driver must follow up with exactly one `RingResponseReceived` or `RingRequestFailed`.
+    For each request, the driver must deliver exactly one `RingResponseReceived` or
+    `RingRequestFailed`.
     """
 
     token: int
@@ -339,8 +340,8 @@ class StoreCore:
     def begin_update(self, slot: int, name: bytes, *, deadline: float, now: float) -> int:
         """Start a read that queues behind the key's conditional writes, and return its number.
 
-        The write that completes the update takes priority over all others, provided that it arrives
-        within `conditional_write.UPDATE_HOLD` seconds.
+        The write that completes the update takes priority over all other queued writes, provided
+        that it arrives within `conditional_write.UPDATE_HOLD` seconds.
         """
         return self._relay(slot, name, None, Version(0), deadline, now, is_update=True)
 

@@ -9,22 +9,23 @@
 | 23 | 1 | value format: 1 MessagePack |
 | 24 | … | value; a renewed entry prefixes it with its original 16-byte version |
 
-Integers are big-endian, so versions can be ordered by comparing the first 16 bytes. All replicas of
-an entry are identical apart from the expiry. Because the clocks of different nodes are unrelated,
-the expiry is converted to a TTL for sending and back on receipt, and `transit.py` deducts the time
-spent in transit.
+Integers are big-endian, so entries can be ordered by version by comparing their first 16 bytes. All
+replicas of an entry are identical apart from the expiry. Because the clocks of different nodes are
+unrelated, the sender converts the expiry to a remaining TTL, and the receiver converts the TTL back
+to an expiry on its own clock after subtracting the transit time (`transit.py`).
 
 An entry is *renewed* when a conditional operation rewrites it under a new ballot in order to
-replicate it to a quorum (`conditional_write.py`). Replicas then compare the ballot, while users
-still see the original version.
+replicate it to a quorum (`conditional_write.py`). Replicas order a renewed entry by its ballot, but
+applications still see the original version.
 
 The *keeps expiry* flag marks an update that preserves the key's expiry. The coordinator copies the
-expiry from the value being replaced and clears the flag, so that time in transit can't extend it.
+expiry from the value being replaced and clears the flag, so that network delays can't extend the
+key's TTL.
 
-An owner that is short of memory may discard *evictable* values (`store.py`).
+An owner may evict *evictable* values when it is low on memory (`store.py`).
 
-An entry is a single `bytes` object, because a tuple or a slotted object would cost another 100
-bytes.
+Each entry is stored as a single `bytes` object, because a tuple or an object with `__slots__` would
+add about 100 bytes of overhead per entry.
 """
 
 from __future__ import annotations
@@ -47,8 +48,8 @@ EXPIRY_MAX = (1 << 48) - 1
 """The latest representable expiry, in milliseconds. Anything later is treated as no expiry."""
 
 NO_EXPIRY = bytes(6)
-"""The expiry field of an entry without a TTL. This is the common case, so hot paths test for it
-first.
+"""The expiry field of an entry without a TTL. This is the common case, so hot paths check for this
+value first.
 """
 
 NO_VERSION = bytes(VERSION_SIZE)
@@ -185,8 +186,8 @@ def expire_if_due(entry: bytes, now: int) -> bytes:
 def to_tombstone(entry: bytes) -> bytes:
     """Return the tombstone for an expired or evicted value.
 
-    The tombstone inherits the value's version, so that any later write supersedes it but a delayed
-    older one doesn't.
+    The tombstone inherits the value's version, so it is superseded by any later write, but not by
+    an older write that arrives late.
     """
     return tombstone(entry[:VERSION_SIZE], flags=entry[FLAGS_OFFSET] & CONDITIONAL)
 

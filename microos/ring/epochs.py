@@ -7,27 +7,29 @@
                              └──────┘ propose: the new replica set replaces next;
                                       if it equals current, the slot is settled again
 
-Slots change independently, and none ever has more than two replica sets. All slots share one
-placement table with a replication factor of three (`placement.py`). A replica set combines the
-latest epoch's table with the boot IDs of that epoch's members, so restarting a member changes the
-owners even though the table stays the same. Reordering the owners is a change too, because the
-first one coordinates conditional writes.
+Slots migrate independently of each other, and a slot never has more than two replica sets. All
+slots share one placement table with a replication factor of three (`placement.py`). A replica set
+is built from the latest epoch's placement table and the boot IDs of that epoch's members, so
+restarting a member changes the replica set even though the table is unchanged. Reordering a slot's
+owners also counts as a change, because the first owner coordinates conditional writes.
 
-The latest epoch's replica set is `next` in a joint slot and `current` in a settled one. Replica
-sets are stored explicitly, so older epochs never need to be retained, however many slots are joint.
+The latest epoch's replica set is stored in `next` while a slot is joint (migrating), and in
+`current` once the slot has settled. Replica sets are stored explicitly, so older epochs never need
+to be retained, regardless of how many slots are still migrating.
 
-An owner is *decommissioned* only on proof, never on suspicion: a newer boot of its node has joined,
-it has left, or an operator has removed it by force. If too few of a slot's current owners remain to
-intersect every quorum, writes held only by the others are lost. The slot can still settle, but is
-reported as lossy.
+An owner is *decommissioned* only when it is known to be permanently dead, never when it is merely
+suspected. This is the case if its node has rejoined with a newer boot ID, has left the cluster, or
+has been force-removed by an operator. If a slot's remaining current owners no longer intersect
+every quorum, writes that were stored only on the decommissioned owners are lost. The slot can still
+settle, but it is flagged as having possibly lost data.
 
-The state and the commands are immutable values, and `apply` is a deterministic, total function of
-them.
+The state and the commands are immutable values, and `apply` is a pure function that is defined for
+every combination of state and command.
 
-The state is encoded as a MessagePack array of about 20 KiB: revision, epoch number, members, sorted
-owners, current and next replica sets (three little-endian 16-bit owner indexes per slot, with
-0xFFFF for none), positions (a little-endian 64-bit integer per slot), decommissioned owners, newest
-boots, and pause reason.
+The state is encoded as a MessagePack array of about 20 KiB with these fields: revision, epoch
+number, members, sorted owners, current and next replica sets (three little-endian 16-bit owner
+indexes per slot, with 0xFFFF for none), positions (a little-endian 64-bit integer per slot),
+decommissioned owners, newest boots, and pause reason.
 
 Source: the stages of topology changes in ScyllaDB (docs/dev/topology-over-raft.md in its
 repository); Aguilera et al., "Dynamic Atomic Storage Without Consensus" (2011).
@@ -101,8 +103,9 @@ class RingState(msgspec.Struct, frozen=True):
     decommissioned: Mapping[ReplicaOwner, DecommissionReason] = msgspec.field(default_factory=dict)
     """Owners that are permanently dead but still appear in a replica set, in sorted order."""
     newest: Mapping[NodeId, tuple[Incarnation, BootId]] = msgspec.field(default_factory=dict)
-    """The newest known boot of each member and owner, sorted by node ID. It prevents a proposer
-    with stale membership data from decommissioning a running process by proposing its predecessor.
+    """The newest known boot of each member and owner, sorted by node ID. Without this record, a
+    proposer with stale membership data could propose an earlier boot of a node and thereby
+    decommission the node's running process.
     """
     paused: str = ""
     """The reason why ring changes are paused, or an empty string if they aren't."""
@@ -183,8 +186,8 @@ class SettleSlots(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Make the next replica set of these slots current, unless they changed after `seen`."""
 
     slots: bytes
-    """The slots to settle, as a bit set. Slots that aren't joint or changed after `seen` are
-    skipped.
+    """The slots to settle, as a bit set. A slot is skipped if it isn't joint, or if it has changed
+    since revision `seen`.
     """
     seen: Revision
     """The ring revision that the proposer based its decision on."""

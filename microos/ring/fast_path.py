@@ -8,14 +8,14 @@
 | an owner | asks one other owner for the version only | stores locally and sends to the others |
 | another node | asks one owner for the entry and one for the version | sends to all owners |
 
-A write first needs the owners' clocks, for the reason given in `put.py`. Clock requests are
-piggybacked on the writes that are sent in the same iteration, and go out on their own only if there
-are none.
+Before choosing a version, a write must read the owners' version clocks (see `put.py`). Clock
+requests are piggybacked on any writes sent in the same event loop iteration, and are sent
+separately only if there are no such writes.
 
-Nearly all reads and writes complete here. They need no `RingOperation`, timer or message of their
-own, which makes a round trip about ten times cheaper under load. Anything unusual (a changing slot,
-replicas that differ or are not in sync, a missing response) restarts on the slow path as a
-`GetOperation` or `PutOperation`.
+Nearly all reads and writes complete on the fast path. It avoids creating a `RingOperation`, a timer
+and a message for each operation, which makes a round trip about ten times cheaper under load. If
+the slot is migrating, the replicas disagree or are out of sync, or a response is missing, the
+operation is restarted on the slow path as a `GetOperation` or `PutOperation`.
 
 Source: the digest reads in Lakshman and Malik, "Cassandra: a decentralized structured storage
 system" (LADIS 2009).
@@ -61,8 +61,8 @@ from microos.ring.slot_transfer import RingResponseHandler
 W = TypeVar("W")
 
 WRITE_FALLBACK_DELAY = 0.25
-"""Seconds without enough acknowledgments after which a write falls back to the slow path. The delay
-grows if responses are typically slow.
+"""Seconds that a write waits for acknowledgments before falling back to the slow path. The delay
+increases when the average response time is high.
 """
 
 LATE_FACTOR = 3.0
@@ -102,9 +102,7 @@ class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     """The number of other owners needed for a quorum, after counting any local replica."""
 
     def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
-        """Return the owners to read from, only those in this region if there are `count` of
-        them.
-        """
+        """Return the owners to read from, restricted to this region if it has at least `count`."""
         return self.near if count <= len(self.near) else self.others
 
 
@@ -204,8 +202,8 @@ class FastPathBatcher(Generic[W]):
         self._next_batches: dict[tuple[ReplicaOwner, bool], UnsentBatch] = {}
         """Unsent batches, keyed by owner and by whether they request full entries."""
         self._revision = 0
-        """The ring revision when the first unsent batch was created. Responses for slots that have
-        changed since then don't count toward a quorum.
+        """The ring revision at the time the first unsent batch was created. Responses for slots
+        that have changed since then don't count toward a quorum.
         """
         self._batches: deque[InFlightBatch] = deque()
         """Requests that haven't timed out yet, oldest first."""
@@ -370,9 +368,9 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
     ) -> None:
         """Handle one owner's response, completing the reads on which all queried owners agree.
 
-        Each of those owners stored the agreed version at some point during the read, so that
-        version has reached a quorum, unless the slot's owners have changed since the request was
-        sent.
+        Each queried owner stored the same version at some point during the read. That version has
+        therefore been replicated to a quorum, provided that the slot's owners haven't changed since
+        the request was sent.
         """
         context, waiting, now_ms = self._context, self._waiting, int(now * 1000.0)
         store, positions = context.replica.store, context.replica.ring.positions
@@ -559,8 +557,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
     ) -> None:
         """Count one owner's acknowledgments, and complete the writes that are fully acknowledged.
 
-        An owner that already stores a newer version also counts as an acknowledgment, because that
-        version must come from a concurrent write.
+        A response from an owner that already stores a newer version also counts as an
+        acknowledgment, because that version must come from a concurrent write.
         """
         waiting, positions = self._waiting, self._context.replica.ring.positions
         codes = b""

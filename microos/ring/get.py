@@ -1,7 +1,7 @@
 """Quorum reads, which return the newest entry among a quorum of each replica set.
 
 If the responses differ, read repair first writes the newest entry to a quorum of each replica set,
-so that no later read can return anything older.
+so that no subsequent read can return an older entry.
 
 Source: the second phase of Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly" (JACM 1995);
 Cassandra's blocking read repair.
@@ -32,8 +32,8 @@ UNDECIDED = object()
 
 
 HEDGE_DELAY = 0.05
-"""Seconds without a quorum after which a read also queries the remaining owners. The delay grows if
-responses are typically slow.
+"""Seconds that a read waits for a quorum before sending hedged requests to the remaining owners.
+The delay increases when the average response time is high.
 """
 
 YIELDS_MAX = 4
@@ -171,8 +171,8 @@ class GetOperation(RingOperation, eq=False):
     def _decide(self, now: float) -> None:
         """Return the newest entry if a quorum stores it, and otherwise start read repair.
 
-        Entries found only on out-of-sync replicas are ignored, because they may have been deleted
-        long ago.
+        Entries found only on out-of-sync replicas are ignored, because the corresponding keys may
+        have been deleted long ago.
         """
         responses = self._found.items()
         newest = newest_of(
@@ -223,9 +223,9 @@ class GetOperation(RingOperation, eq=False):
     def _on_owner_full(self, owner: ReplicaOwner, now: float) -> None:
         """Handle an owner that rejected a read repair because it is out of memory.
 
-        If such owners form a quorum, restart the read on them; otherwise continue without this
-        owner. A write that fit on only a minority of owners must not make the previous value
-        unreadable.
+        If the out-of-memory owners form a quorum, restart the read using those owners. Otherwise,
+        continue without this owner. This ensures that the previous value remains readable when a
+        newer write was stored by only a minority of the owners.
         """
         is_new, self._full[owner] = owner not in self._full, None
         votes = QuorumTracker(self._replica_sets)
@@ -248,9 +248,10 @@ class GetOperation(RingOperation, eq=False):
     def _yield(self, now: float) -> None:
         """Back off while a conditional write is in progress, then read again.
 
-        That write may never finish, for example because its coordinator has died, in which case
-        only a higher ballot can decide the value. Readers don't start a ballot immediately, because
-        they would livelock with the writer by repeatedly preempting it.
+        The conditional write may never finish, for example because its coordinator has crashed. In
+        that case, the value can be decided only by a Paxos round with a higher ballot. Readers
+        don't start such a round immediately, because repeatedly preempting the writer would cause a
+        livelock.
         """
         if self._yields == YIELDS_MAX:
             self.context.finish(self, UNDECIDED)

@@ -3,9 +3,9 @@
     the local entry, or another owner's ─┬─ confirmed by a further owner ─▶ entry
                                          └─ any doubt ─▶ `UNDECIDED`
 
-The caller rereads undecided keys individually. This is the equivalent of `fast_path.py` for keys
-that are requested together, and it costs a third as much per key because it keeps no per-key state
-object.
+The caller rereads undecided keys individually. This module is the counterpart of `fast_path.py` for
+keys that are requested together. Its per-key cost is about a third of the fast path's, because it
+doesn't allocate a state object for each key.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
     names: list[tuple[int, bytes]]
     _results: list[Any] = field(default_factory=list)
     _assignments: dict[ReplicaOwner, tuple[list[int], list[int]]] = field(default_factory=dict)
-    """For each owner, the indexes of the keys to fetch in full, and the indexes of the keys whose
-    version it only needs to confirm.
+    """For each owner, the indexes of the keys to fetch in full, and the indexes of the keys for
+    which only the version is requested.
     """
     _heads: dict[int, bytes] = field(default_factory=dict)
     """The first version reported for each key that has no local replica, by index."""

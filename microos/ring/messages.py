@@ -1,6 +1,6 @@
 """The requests and responses that store cores exchange over RPC.
 
-Each message is a MessagePack array `[kind, …]`, and each request gets exactly one response. All
+Each message is a MessagePack array `[kind, …]`, and each request receives exactly one response. All
 requests start with these fields:
 
 | field | meaning |
@@ -29,9 +29,10 @@ requests start with these fields:
 | 17 | PollKeysRequest | wait for the next changes on that stream |
 | 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
 
-Requests are idempotent, with two restrictions: `CoordinateRequest` may only be retried at the same
-coordinator, and watch and poll requests only on a new stream. A response carries everything that
-the sender needs to decide whether it counts toward a quorum.
+Requests can be retried safely, with two restrictions: a `CoordinateRequest` must be retried on the
+same coordinator, and watch and poll requests must be retried on a new stream. Each response
+contains all the information that the requester needs to decide whether the response counts toward a
+quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -89,9 +90,9 @@ class ReplicaCode:
     could resurrect a deleted value.
     """
     LATE = 256
-    """The request was ignored because it was delayed too long for its TTLs to be accurate
-    (`transit.py`). In a `CoordinateResponse`, this flag means that the outcome isn't known yet. In
-    both cases the sender treats the request as lost.
+    """The receiver ignored the request because it was delayed for so long that its TTLs are no
+    longer accurate (`transit.py`). In a `CoordinateResponse`, this flag instead means that the
+    outcome isn't known yet. In both cases, the sender treats the request as lost.
     """
 
 
@@ -177,8 +178,8 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     budget_ms: _U64
     """How long the sender will wait for the response."""
     is_update: bool = False
-    """Whether this is the read that starts an update or the write that completes one. Such a write
-    goes to the front of the key's queue.
+    """Whether this is the read that starts an update or the write that completes one. The
+    completing write is placed at the front of the key's queue.
     """
     id: RequestId | None = None
     """A unique ID that lets the coordinator deduplicate retries (`relay.py`)."""
@@ -322,8 +323,9 @@ class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
 class MultiWriteResponse(RingResponse, frozen=True, array_like=True, tag=9, gc=False):
     """One status code for each entry, in request order. A code of 0 means that it was stored.
 
-    `code` is OK if `stamp` can be used to choose a version, which requires that all of the owner's
-    replicas are in sync and that its ring is at least as new as the sender's.
+    The top-level `code` is OK if the requester can use `stamp` to choose a version. This requires
+    all of the owner's replicas to be in sync, and the owner's ring revision to be at least as new
+    as the requester's.
     """
 
     codes: Annotated[bytes, msgspec.Meta(max_length=limits.KV_BATCH_MAX)]
@@ -374,7 +376,8 @@ class RingResponseBatch(msgspec.Struct, frozen=True, array_like=True, tag=7):
 def _check_versions(stamp: int, versions: Iterable[bytes]) -> None:
     """Reject versions (or entries, which start with one) that are ahead of the sender's clock.
 
-    Only a faulty node sends such a version, and storing it would hide all later writes to the key.
+    Such a version can come only from a faulty node. If it were stored, it would take precedence
+    over all subsequent writes to the key.
     """
     too_high = (stamp + 1).to_bytes(8, "big")
     for version in versions:

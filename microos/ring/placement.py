@@ -1,28 +1,30 @@
 """Replica placement: a pure function from the member list to each slot's replica set.
 
 The algorithm is weighted rendezvous hashing with each member's load capped at 10% above its ideal
-share. Every slot ranks the members by score and takes the best ones that the load caps and the
-topology constraints allow:
+share. For each slot, the members are ranked by score, and the highest-ranked members that satisfy
+the load caps and topology constraints become the owners:
 
     scores of slot 7    e .99   b .91   a .60   d .33   c .05
     caps                  full                                   e has reached its cap
     replica set                 b       a       d
 
-Slots are filled rank by rank (all first owners, then all second owners, and so on), which balances
-primaries as evenly as replicas. When a member joins or leaves, little more than its own share
-moves: at most 1.3 times the ideal amount with up to 30 nodes.
+Owners are assigned in rounds (the first owner of every slot, then the second owner, and so on), so
+primaries are distributed as evenly as replicas. When a member joins or leaves, the number of
+replicas that move is close to that member's share: at most 1.3 times the theoretical minimum in
+clusters of up to 30 nodes.
 
 A slot's replicas are spread as evenly as possible across regions, then across the zones of each
-region, then across nodes. If no member satisfies both the cap and the topology, the cap gives way,
-because the opposite priority left some replica sets in too few zones. A zone without a region
-counts as a region of its own.
+region, then across nodes. If no member satisfies both the load cap and the topology constraints,
+the topology constraints take precedence, because enforcing the cap would leave some replica sets
+spanning too few zones. A zone that doesn't belong to a region is treated as a separate region.
 
-All arithmetic uses integers and exact fractions. C libraries may round floats differently, which
-would make nodes disagree about the owners.
+All arithmetic uses integers and exact fractions, because differences in floating-point rounding
+between C libraries could make nodes disagree about the owners.
 
-The digest is the xxh3-64 hash of SEED (4 bytes, little-endian), the slot count (2), the replication
-factor (1) and the cap in percent above 100 (1), followed for each member, in node ID order, by its
-ID, its weight (1), the length of its zone name (1), that name, and its region name if it has one.
+The digest is an xxh3-64 hash. Its input starts with `SEED` (4 bytes, little-endian), the slot count
+(2 bytes), the replication factor (1 byte) and `CAP_PERCENT - 100` (1 byte). The members follow in
+node ID order, each encoded as its ID, weight (1 byte), zone name length (1 byte), zone name and, if
+it has one, region name.
 
 Source: Thaler, Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998); Mirrokni,
 Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
@@ -62,7 +64,7 @@ _ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), 
 class PlacementCache:
     """Caches member scores, which never change, between placement computations.
 
-    The last table is cached as well, because restarting a member doesn't affect it.
+    The most recent placement table is also cached, because it can be reused when a member restarts.
     """
 
     def __init__(self) -> None:
@@ -98,7 +100,7 @@ def placement_table(
 ) -> PlacementTable:
     """Return each slot's owners in order of preference.
 
-    This takes O(slots × members × log members) time. With cached scores, that is about 4 ms for 10
+    This takes O(slots × members × log members) time. With cached scores, it takes about 4 ms for 10
     members and 12 ms for 50.
 
     Args:

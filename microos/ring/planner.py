@@ -4,33 +4,35 @@
     ring state ───┼─▶ receive, wake, take ─┼▶ settle          the next owners are in sync
     reports ──────┘                        └▶ pause, resume   too many members are dead
 
-Membership changes are debounced, so that nodes which start together share one epoch: the planner
-proposes one second after the last change, and at most two seconds after the first. Suspected
-members are neither added nor removed. A dead member is replaced after a delay that grows as the
-leader's own health score worsens, and an unhealthy leader doesn't replace dead members at all. A
-member that has left, restarted or withdrawn from the ring is replaced immediately.
+Membership changes are debounced, so that nodes which start at the same time join in a single epoch.
+The planner proposes a new epoch one second after the most recent change, but no later than two
+seconds after the first change. Suspected members are neither added nor removed. A dead member is
+replaced after a delay that grows as the leader's own health score worsens, and an unhealthy leader
+doesn't replace dead members at all. A member that has left, restarted or withdrawn from the ring is
+replaced immediately.
 
-A process whose predecessor crashed is put on probation, and joins the ring only after it has stayed
-up for a period that doubles with each crash. Otherwise, the successive processes of a crash loop
-would soon make up the majority of some replica sets. Probation affects only nodes without a data
-directory, because the others keep their ID and simply replace their previous process in the ring. A
-ring with only two members admits one such process immediately, since it would be a minority in
-every replica set.
+A process that replaces a crashed one is put on probation: it joins the ring only after it has been
+running for a minimum period, which doubles with each crash. Without probation, successive processes
+in a crash loop would soon make up the majority of some replica sets. Probation applies only to
+nodes without a data directory, because a node with a data directory retains its ID across restarts
+and simply replaces its previous process in the ring. If the ring has only two members, one process
+on probation is admitted immediately, since it can't form a majority in any replica set.
 
-At most a minority of the members may be removed as dead per minute. Without that limit, a small
-partition that happens to contain most of the voters could rebuild the ring around itself. When the
-limit is exceeded, ring changes are paused until all dead members have returned. They also resume
-after a minute if only a minority is dead, because a node without a data directory never returns
-under its old ID.
+No more than a minority of the members may be removed as dead within one minute. Without this limit,
+the smaller side of a network partition could take over the entire ring if it happened to contain a
+majority of the voters. When the limit is exceeded, ring changes are paused until all dead members
+have rejoined. The pause also ends after one minute if only a minority of the members are still
+dead, because a node without a data directory never rejoins under its old ID.
 
 A slot settles (completes its migration) once all live owners in its next replica set have reported
-being in sync, provided that they form a quorum. The planner doesn't wait for an owner that has run
-out of memory; that owner's replica doesn't count toward quorums until it has been filled. A report
-applies only to slots whose latest change its sender had seen. It is safe for the sender's ring to
-be newer than this node's, because `SettleSlots` carries the revision that this node has seen.
+that they are in sync, provided that those owners form a quorum. The planner doesn't wait for an
+owner that has run out of memory; that owner's replica doesn't count toward quorums until it has
+been filled. An in-sync report is valid for a slot only if the sender had already seen the slot's
+latest ownership change. Reports based on a newer ring revision than the planner's are safe to use,
+because `SettleSlots` includes the revision on which the planner based its decision.
 
-Only one command is in flight at a time, and the driver sends `RingCommandFinished` when it
-completes. A new leader starts with a fresh planner.
+At most one command is in flight at a time. When the command completes, the driver sends
+`RingCommandFinished`. A new leader starts with a fresh planner.
 
 Source: the health score comes from Lifeguard (arXiv:1707.00788).
 """
@@ -61,8 +63,8 @@ from microos.ring.ring import SLOT_SET_BYTES, ReplicaOwner, RingMember, slot_set
 from microos.settings import RingSettings
 
 SETTLE_INTERVAL = 0.25
-"""Minimum seconds between checks for completed slot migrations. Also used as the retry delay after
-a failed command.
+"""Minimum seconds between checks for completed slot migrations. This interval is also used as the
+retry delay after a failed command.
 """
 
 REPORTS_MAX = 4 * limits.RING_MEMBERS_MAX

@@ -2,14 +2,13 @@
 
     query current owners ─▶ a quorum of clocks ─▶ choose version ─▶ write to all owners ─▶ W acks
 
-An owner's clock is ahead of every version it has stored, so the new version exceeds those of all
-writes acknowledged before this one started. If an owner has a newer version by the time the write
-arrives, it must come from a concurrent write. Either order is then valid, so the response counts as
-an acknowledgment.
+An owner's clock is ahead of every version that the owner has stored, so the new version is higher
+than that of any write acknowledged before this write started. If an owner already has a newer
+version when the write arrives, that version must come from a concurrent write. Concurrent writes
+may be ordered either way, so the owner's response still counts as an acknowledgment.
 
-The version never changes once it has been sent. Another client may have read the value and
-overwritten it in the meantime, and resending under a higher version would make this write take
-effect twice.
+Once a write has been sent, its version never changes. Another client may already have read and
+overwritten the value, in which case resending the write with a higher version would apply it twice.
 
 Source: Lynch and Shvartsman, "Robust Emulation of Shared Memory" (FTCS 1997), with one clock per
 owner instead of one version per key.

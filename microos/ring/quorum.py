@@ -1,13 +1,14 @@
 """Quorum counting for an operation on one slot.
 
-While a slot is joint, an operation needs a quorum of both its current and its next replica set. A
-response counts in every set that contains its sender, so two responses can still suffice when only
-one owner is changing:
+While a slot is joint (migrating), an operation needs a quorum in both the current and the next
+replica set. A response counts toward each replica set that includes the responding owner, so two
+responses can still suffice when only one owner is changing:
 
     current  a b c      a and b responded: 2 of 3, and 2 of 3
     next     a b d
 
-Any two quorums of a replica set intersect, and so do any quorum and any `sources_needed` owners.
+Any two quorums of a replica set intersect. Every quorum also intersects every group of
+`sources_needed` owners.
 
 Source: Gifford, "Weighted Voting for Replicated Data" (SOSP 1979). For joint quorums, see §4.3 of
 Ongaro's dissertation.

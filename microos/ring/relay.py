@@ -4,14 +4,16 @@
       └── forward ─▶ ForwardOperation ── request ────────▲
     origin           another owner                  coordinator
 
-If the coordinator doesn't respond although gossip reports it alive, the origin also sends the
-request through another owner. It doesn't choose a different coordinator, because two coordinators
-would preempt each other's ballots and leave the outcomes of contended writes unknown.
+If the coordinator doesn't respond even though gossip reports it as alive, the originating node also
+sends the request through another owner. The originating node never fails over to a different
+coordinator in this situation, because the two coordinators would preempt each other's ballots,
+leaving the outcome of contended writes unknown.
 
 Invariants:
 
-- A write that may have reached one coordinator process is never sent to another.
-- A coordinator executes each write at most once, however many duplicates arrive and however late.
+- A write that may have reached one coordinator process is never sent to a different coordinator.
+- A coordinator executes each write at most once, regardless of how many duplicate requests it
+  receives or how late they arrive.
 
 Source: Birrell and Nelson, "Implementing Remote Procedure Calls" (TOCS 1984), §3.2.
 """
@@ -49,7 +51,7 @@ RETRY_DELAY = 0.1
 
 FORWARD_AFTER = 0.25
 """Seconds to wait for the coordinator's response before also sending the request through another
-owner. On slow networks, this delay grows with the hedge delay for reads.
+owner. On slow networks, this delay increases in proportion to the read hedging delay.
 """
 
 FORWARDERS = 2

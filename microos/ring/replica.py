@@ -1,6 +1,7 @@
 """An owner's replicas: their entries, their eligibility to vote, and their Paxos promises.
 
-A replica is *in sync* once it has been filled from enough other replicas.
+A replica is *in sync* once it has copied the entries of enough other replicas to contain every
+acknowledged write.
 
 | replica state | meaning | votes in |
 |---|---|---|
@@ -8,18 +9,20 @@ A replica is *in sync* once it has been filled from enough other replicas.
 | ready | this node is a next owner and is in sync at this position | the next replica set |
 | neither | the replica is being filled | the next replica set |
 
-Ready replicas are reported to the leader, which then settles the slot.
+Owners report their ready replicas to the Raft leader, which then completes the slot's migration.
 
-An owner always stores a newer unconditional write, even if the writer's ring differs from its own.
-The response says whether the slot has changed, in which case the writer retries on the new ring.
+An owner always stores a newer unconditional write, even if the writer is using a different ring
+revision. If the slot's ownership has changed, the response indicates this, and the writer retries
+using the new ring.
 
-An owner rejects a conditional write if it has promised a newer ballot or if the slot has changed.
-With versions as ballots, this amounts to leaderless per-key Paxos (Rystsov, "CASPaxos: Replicated
-State Machines without logs", arXiv:1802.07000).
+A conditional write is rejected if the owner has promised a newer ballot or if the slot's ownership
+has changed. With versions serving as ballots, these rules implement leaderless per-key Paxos
+(Rystsov, "CASPaxos: Replicated State Machines without logs", arXiv:1802.07000).
 
-A value at or below the slot's GC watermark (`store.py`) is rejected if its key has no entry,
-because it may predate a delete whose tombstone has been purged. Entries pulled from an in-sync
-replica are exempt, since every owner had the tombstone before any of them purged it.
+If a key has no entry, an owner rejects any write whose version is at or below the slot's GC
+watermark (`store.py`), because the write may predate a delete whose tombstone has been purged.
+Entries pulled from an in-sync replica are exempt from this check, because a tombstone is never
+purged until every owner has stored it.
 """
 
 from __future__ import annotations
@@ -118,8 +121,8 @@ class Replica:
         """Return whether this node is an in-sync current owner of a slot that has changed.
 
         An owner can't leave a replica set and rejoin it within one ring epoch. If several epochs
-        have passed, it may have missed acknowledged writes even though the replica set looks the
-        same.
+        have passed, however, this node may have left and rejoined in the meantime, so it may have
+        missed acknowledged writes even though the replica set appears unchanged.
         """
         old, current = self.ring.replica_sets[slot], ring.current(slot)
         if self.me not in current:
@@ -210,7 +213,8 @@ class Replica:
         """Return `ReplicaCode.OK` if the slot's tombstones may be purged, or else an error code.
 
         Tombstones must be retained while a replica is being moved or filled, because a new owner
-        copies the GC watermark during its fill, and the watermark must not rise afterward.
+        copies the GC watermark while filling its replica, and the source's watermark must not
+        increase after it has been copied.
         """
         code = self._code(slot, revision)
         return code if slot in self.synced else code | ReplicaCode.UNSYNCED

@@ -7,13 +7,13 @@
     slot 1   a b c            a b d    joint       changed this slot
     slot 2   ·                ·        before the first ring epoch
 
-A replica set lists a slot's owners in order of preference. An owner is one *boot* of a node: a
-restarted process has lost its in-memory data, so it counts as a new owner. While a slot is moving
-it is *joint*, and operations need a quorum in both its current and its next replica set
-(`quorum.py`).
+A replica set lists a slot's owners in order of preference. An owner is a single *boot* (process
+lifetime) of a node. A node loses its in-memory data when it restarts, so the new process is treated
+as a different owner. A slot that is migrating is called *joint*, and operations on it need a quorum
+in both the current and the next replica set (`quorum.py`).
 
-`Ring` is immutable and is replaced on every change. The replicated state behind it, and the
-commands that change it, are in `epochs.py`.
+`Ring` is immutable and is replaced on every change. The underlying replicated state and the
+commands that modify that state are defined in `epochs.py`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -143,9 +143,9 @@ class Ring(msgspec.Struct, frozen=True):
     def under_replicated(self, in_sync: Mapping[ReplicaOwner, int]) -> int:
         """Return the number of slots that may be missing an in-sync replica on a live owner.
 
-        An owner counts only if it has reported being in sync in the latest ring epoch. A node that
-        died before that epoch can't have done so, which makes the result correct even before the
-        failure is detected. Takes about 0.05 ms.
+        A replica is counted only if its owner has reported being in sync in the latest ring epoch.
+        A node that died before that epoch can't have sent such a report, so the result is correct
+        even if the failure hasn't been detected yet. This method takes about 0.05 ms.
 
         Args:
             in_sync: For each live process, the latest ring epoch in which all of its replicas were

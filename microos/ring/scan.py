@@ -1,14 +1,14 @@
 """Paginated scans over the keys of a bucket, in sorted order.
 
-Every owner is asked for the next page of live keys that it stores, across all slots. A page is
-complete once a quorum of every slot's owners has responded, so it includes each key whose write was
-acknowledged before the scan started.
+The scan asks every owner for its next page of live keys, across all slots. A page is complete once
+a quorum of owners has responded for every slot, which guarantees that the page includes every key
+in its range whose write was acknowledged before the scan started.
 
-If any owners return truncated lists, the merged page ends where the earliest of those lists ends,
-because later keys could be missing. The next page continues from that key, even if the ring has
-changed.
+If any owners return truncated lists, the merged page is cut off at the smallest of those lists'
+final keys, because keys beyond that point could be missing. The next page starts after that key,
+even if the ring has changed in the meantime.
 
-A listed key may have been deleted in the meantime, which the caller discovers when it reads the
+A key may be deleted after it has been listed. The caller detects such deletions when it reads the
 values.
 """
 

@@ -3,8 +3,8 @@
     list ─▶ a page of names and versions ─▶ fetch the entries that are newer there ─▶ next page
                                         └─▶ or push those that are newer here, then drop the slot
 
-Concurrent writes are safe: either the writer learns that the slot has changed and retries on the
-new ring, or a later comparison finds the difference.
+Concurrent writes are safe: either the writer learns that the slot's ownership has changed and
+retries using the new ring, or a later digest comparison detects and repairs the inconsistency.
 """
 
 from __future__ import annotations
@@ -95,8 +95,8 @@ class SlotTransfer:
     def _may_continue(self, listing: ListSlotResponse) -> bool:
         """Return whether there is another page to request.
 
-        Stop if a page didn't advance the cursor, because the next request would return the same
-        page.
+        Return False if the last page didn't advance the cursor, because the next request would
+        return the same page.
         """
         return not listing.last and bool(listing.names) and listing.names[-1][0] > self._after
 
@@ -130,8 +130,9 @@ class SlotPull(SlotTransfer):
         self._first: ListSlotResponse | None = None
         """The first page, which records the source's ring revision when the transfer started."""
         self._gc_watermark = b""
-        """The slot's GC watermark after the first page. If it has risen since, the source's entries
-        may predate a tombstone that has been purged locally.
+        """The slot's GC watermark at the time the first page was processed. If the watermark has
+        increased since then, the source's entries may predate a tombstone that has been purged
+        locally.
         """
 
     def on_response(
@@ -261,13 +262,13 @@ class SlotPull(SlotTransfer):
 class SlotHandover(SlotTransfer):
     """Hands a slot over to its new owners, and then drops the local copy.
 
-    The slot is compared with one owner, and the entries missing there are written to all owners.
-    Two kinds of entry are skipped:
+    The local copy is compared with one owner's replica, and any entries that the replica lacks are
+    written to all owners. Two kinds of entry are skipped:
 
-    - Conditional writes, because an acknowledged one has reached a quorum, from which the new
+    - Conditional writes. Any acknowledged conditional write is stored on a quorum, so the new
       owners have already pulled it.
-    - Entries at or below the owner's GC watermark whose key the owner doesn't store, because the
-      key may have been deleted and its tombstone purged.
+    - Entries whose version is at or below the owner's GC watermark, if the owner doesn't store the
+      key. The key may have been deleted and its tombstone purged.
     """
 
     def __init__(self, anti_entropy: SlotTransferContext, slot: int, owner: ReplicaOwner) -> None:

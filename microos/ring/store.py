@@ -2,18 +2,20 @@
 
     slots[slot][name] -> entry        name: bucket, a zero byte, key
 
-A deleted or expired value leaves a tombstone, without which a delayed older write would resurrect
-it.
+When a value is deleted or expires, it is replaced with a tombstone. Without the tombstone, an older
+write that arrives late would resurrect the key.
 
-A tombstone is purged once every owner of the slot has it. Its role then passes to the slot's *GC
-watermark*, the highest version among the tombstones purged from that slot. A value at or below the
-watermark whose key has no entry may have been deleted, so `replica.py` rejects it.
+A tombstone can be purged once every owner of the slot has stored it. After the purge, the key is
+protected from resurrection by the slot's *GC watermark*, which is the highest version of any
+tombstone purged from that slot. If a key has no entry, `replica.py` rejects writes to it with a
+version at or below the watermark, because they may predate a delete.
 
-When memory is short, *evictable* values are evicted in least recently used order. Like an expired
-value, each leaves a tombstone so that readers can't find an older value in its place.
+When memory is low, *evictable* values are evicted in LRU order. Like an expired value, an evicted
+value is replaced with a tombstone, so that readers never see an older value for the key.
 
-A slot's digest is the XOR of a hash of each entry's name and version and a hash of the watermark,
-so identical replicas have identical digests. Maintaining it costs about 0.3 µs per write.
+A slot's digest is computed by hashing each entry's name and version, and XORing these hashes with a
+hash of the watermark. Identical replicas therefore have identical digests. Updating the digest
+takes about 0.3 µs per write.
 """
 
 from __future__ import annotations
@@ -53,13 +55,14 @@ EVICTABLE_OVERHEAD = 160
 """The measured overhead in bytes of tracking an evictable value in the LRU list."""
 
 TOMBSTONE_RESERVE = 5
-"""Eviction keeps 1/5 of the memory limit free for tombstones, because each evicted value becomes
-a tombstone for a few seconds.
+"""Eviction keeps 1/5 of the memory limit free for tombstones, because each evicted value is
+replaced with a tombstone that is retained for a few seconds.
 """
 
 FILL_SHARE = 10
-"""Filling a replica may exceed the memory limit by 1/10. Replicas that ran out of memory have each
-rejected different writes, so the union of their entries can be larger than the limit.
+"""While a replica is being filled, memory usage may exceed the limit by 1/10. Source replicas that
+ran out of memory may each have rejected different writes, so the union of their entries can be
+larger than the limit.
 """
 
 SEPARATOR = b"\0"

@@ -1,29 +1,34 @@
 """Deduct a message's time in transit from the TTLs of the entries that it carries.
 
 Entries are sent with their remaining TTL, because the monotonic clocks of two nodes are unrelated.
-Without a deduction, a write that waited in a suspended owner's socket buffer would restart its TTL.
-Deducting too much is worse, because the tombstone of an expired entry replaces the value on every
-replica. The receiver therefore estimates the delay in two ways and deducts the smaller result:
+Without a deduction, a write that was delayed in the socket buffer of a suspended owner would have
+its TTL reset. Deducting too much is worse, because an entry that expires early becomes a tombstone,
+which then replaces the value on every replica. The receiver therefore estimates the delay in two
+ways and deducts the smaller result:
 
 | estimate | too high if |
 |---|---|
-| its version clock minus the message's `stamp` | the sender hasn't yet seen a faster clock |
-| its age by `sent`, relative to the fastest message | the sender's clock has fallen behind |
+| receiver's version clock minus the message's `stamp` | the sender's version clock hasn't synced |
+| age according to `sent`, minus the lowest delay observed | the sender's clock has fallen behind |
 
-The first estimate also recalibrates the second, so errors from drift and restarts don't accumulate.
+The first estimate is too high if the sender hasn't yet synchronized with a version clock that is
+ahead of its own. That estimate is also used to recalibrate the second one, so errors caused by
+clock drift and restarts don't accumulate.
 
-If only the first estimate indicates a delay, either the two version clocks are out of sync or all
-of the sender's messages so far were delayed. The receiver can't distinguish these cases, so it
-rejects the message if it predates their first contact or is delayed by more than `LATE_MS`.
-Rejecting is always safe: the response synchronizes the clocks, and the request is retried as if it
-had been lost. A write delayed by more than `LATE_MS` is also rejected if its entries would arrive
-expired, because its sender may have been suspended.
+If the first estimate indicates a delay but the second doesn't, either the two version clocks are
+out of sync or all of the sender's messages so far have been delayed. The receiver can't distinguish
+between these cases, so it rejects the message if the message was sent before the two nodes first
+communicated, or if the unexplained delay exceeds `LATE_MS`. Rejecting a message is always safe: the
+response synchronizes the clocks, and the request is retried as if it had been lost. A write that
+was delayed by more than `LATE_MS` is also rejected if any of its entries would have expired in
+transit, because the sender may have been suspended.
 
 Invariants:
 
-- A message affects only the TTLs of its own entries. Stored entries are never adjusted.
-- The deduction never exceeds the delay measured against the sender's own clock, so no third node
-  can increase it.
+- The deduction applies only to the entries in the message. Entries that are already stored are
+  never adjusted.
+- The deduction never exceeds the delay measured against the sender's own clock, so it can't be
+  inflated by a third node's clock.
 """
 
 from __future__ import annotations
@@ -53,8 +58,9 @@ from microos.ring.version_clock import VersionClock
 M = TypeVar("M", bound=RingRequest | RingResponse)
 
 LATE_MS = 1000
-"""The delay beyond which a message may be rejected. It must exceed a normal round trip, because the
-nodes' version clocks lag behind each other by one network latency.
+"""The delay, in milliseconds, beyond which a message may be rejected. This threshold must exceed
+the normal round-trip time, because one node's version clock can lag behind another's by the one-way
+network latency.
 """
 
 FIRST_CONTACT_MS = 100

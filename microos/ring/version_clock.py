@@ -2,14 +2,14 @@
 
     physical time = monotonic clock + offset
 
-The offset is initialized from the wall clock. It increases whenever a later timestamp arrives and
-never decreases, so all nodes follow the fastest clock in the cluster and are immune to wall clock
-jumps.
+The offset is initialized from the wall clock. It increases whenever the node receives a timestamp
+that is ahead of its own clock, and it never decreases. As a result, all nodes track whichever clock
+in the cluster is furthest ahead, and are unaffected by wall clock jumps.
 
-A wall clock that is wrong at startup affects the numeric value of versions but not their order: a
-write's version always exceeds those of all writes that were acknowledged before it started.
+An incorrect wall clock at startup affects the numeric values of versions, but not their order: a
+write always receives a higher version than any write that was acknowledged before it started.
 
-Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The format is defined in
+Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The timestamp format is defined in
 `_base/hlc.py`.
 """
 
@@ -19,19 +19,20 @@ from microos._base.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 
 STAMP_MAX = 3 << 61
-"""Only faulty nodes send timestamps above this value. The clock accepts such timestamps only up to
-a slowly rising limit, so that a faulty node can't exhaust the 63-bit timestamp range.
+"""The highest timestamp that a correctly functioning node is expected to send. The clock accepts
+higher timestamps up to a limit that rises gradually, so that a faulty node can't exhaust the 63-bit
+timestamp range.
 """
 
 LIMIT_FACTOR_BITS = 3
-"""The timestamp limit rises eight times as fast as real time and reaches the end of the range in
-the year 2109. All nodes with a correct wall clock compute the same limit.
+"""The timestamp limit rises eight times as fast as real time, and reaches the end of the 63-bit
+range in the year 2109. All nodes with a correct wall clock compute the same limit.
 """
 
 LIMIT_STEP = 1 << 36
-"""The amount (about 17 minutes) added to the timestamp limit when a received timestamp still
-exceeds it. This happens at most once per second, and lets nodes with different wall clocks converge
-quickly.
+"""The amount (about 17 minutes) by which the timestamp limit is raised when a received timestamp
+exceeds the limit. The limit is raised in this way at most once per second, which lets nodes with
+different wall clocks converge quickly.
 """
 
 STEP_INTERVAL = 1.0

@@ -2,9 +2,10 @@
 
     watch(add, remove) ─▶ the stream's keys        poll ─▶ waits ─▶ changes (name, header)
 
-A stream reports a key's header when the key is added and after every change. Changes between two
-polls are coalesced, so a stream holds at most one pending change per key. A stream expires if its
-node stops polling. The watching side is in `kv/_watches.py`.
+A stream reports a key's entry header when the key is added to the stream, and again whenever the
+entry changes. Changes between two polls are coalesced, so a stream holds at most one pending change
+per key. A stream expires if the watching node stops polling. The client side is implemented in
+`kv/_watches.py`.
 """
 
 from __future__ import annotations
