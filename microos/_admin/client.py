@@ -5,10 +5,10 @@
         with client.stream("config.watch", path="orders") as states:
             for state in states: ...
 
-The client sends one request at a time, and every wait has a deadline. While streaming, the node
-sends heartbeats, and the client times out if they stop. Errors raised on the node are re-raised in
-the client. If a cluster secret is provided, the client connects over TLS and verifies that the node
-holds the same secret.
+The client sends one request at a time, and every blocking operation has a timeout. While a stream
+is open, the node sends heartbeats, and the client times out if the heartbeats stop. Errors raised
+on the node are re-raised in the client. If a cluster secret is provided, the client connects over
+TLS and verifies that the node holds the same secret.
 """
 
 from __future__ import annotations
@@ -82,11 +82,13 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
         Args:
             address: The HOST:PORT of any node, or the path of its Unix socket or data directory. If
-                empty, use one of this user's local nodes, falling back to `DEFAULT_NODE`.
+                empty, connect to a local node owned by the current user, falling back to
+                `DEFAULT_NODE`.
             cluster: The cluster label.
             timeout: Seconds to wait for the connection and for each response.
             secret: The cluster secret, or None for an unencrypted connection. A node with a secret
-                accepts unencrypted connections only on its Unix socket, from the user it runs as.
+                accepts an unencrypted connection only if it arrives on the Unix socket from the
+                user who owns the node's process.
             token: The access token that authenticates the requests.
 
         Raises:
@@ -270,7 +272,7 @@ class ControlStream(AbstractContextManager["ControlStream"], Iterator[Any]):
             self._client._send(pack_message(CancelFrame(self._request, CancelReason.CALLER)))
 
     def close(self) -> None:
-        """Cancel the stream and wait until the node has released any locks held for it.
+        """Cancel the stream and wait until the node has released any locks that the stream holds.
 
         Raises:
             MicroosError: The error that ended the stream.

@@ -31,7 +31,8 @@ MAX_AGE = 1.0
 MIN_CALLS, MAX_ERROR_RATE = 20, 0.01
 """A service is considered failing when its recent error rate reaches `MAX_ERROR_RATE`.
 
-If it received fewer than `MIN_CALLS` calls, this is reported as a warning instead of an error.
+If the service received fewer than `MIN_CALLS` calls, the problem is reported as a warning instead
+of an error.
 """
 
 
@@ -47,8 +48,8 @@ class CallRates(Struct):
 class CallEdge(CallRates):
     """The calls from one service to another.
 
-    The caller is identified by its service name if its node hosts exactly one service, and by the
-    node name otherwise.
+    If the calling node hosts exactly one service, the caller is identified by that service's name.
+    Otherwise, the node name is used.
     """
 
     source: str = field(name="from")

@@ -13,11 +13,11 @@ Frames are sent on the CONTROL channel, which is rejected on node-to-node links,
 are resolved in the admin registry rather than among the node's RPC handlers. Ordinary RPC calls
 therefore can't reach admin operations. The body of a call is a map of its arguments.
 
-Streams work differently than in RPC, because a blocking client can't request more items while it is
-doing other work. Instead, the node pushes them. Each item is a `ResponseFrame` with the metadata
-`MORE`, and the same frame without a body is a heartbeat. Every call ends with exactly one
-`FailureFrame`, or one `ResponseFrame` without that metadata. This holds even after a `CancelFrame`,
-so that the client can tell when its lock has been released.
+Unlike RPC streams, control streams are push-based, because a blocking client can't request more
+items while it is doing other work. Each item is a `ResponseFrame` with the metadata `MORE`, and a
+`MORE` frame without a body is a heartbeat. Every call ends with exactly one final frame: either a
+`FailureFrame`, or a `ResponseFrame` without `MORE`. The final frame is sent even after a
+`CancelFrame`, so that the client can tell when any lock held by the call has been released.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ async def restore_stored_types(node: Node, path: str, edited: Any) -> Any:
     """Return the submitted value, with its unedited fields restored to their stored types.
 
     Conversion to JSON is lossy: bytes and decimals become strings, and NaN becomes null. Storing
-    the submitted JSON as is would therefore corrupt fields that the user didn't edit.
+    the submitted JSON verbatim would therefore corrupt fields that the user didn't edit.
     """
     if not isinstance(edited, dict | list):
         return edited  # A scalar simply replaces the stored value.

@@ -1,9 +1,9 @@
 """Converts the results of admin operations to JSON, and renders them for the CLI.
 
-The `show` argument of `@operation` is either a `Renderer` or a format string, which is formatted
-with the result's fields and the request's arguments. A renderer is a pure function that takes the
-result as decoded JSON and returns the lines and tables for the CLI to print. With `--json`, the CLI
-prints the raw result instead, and ignores everything from the renderer except `StderrNotice` items.
+The `show` argument of `@operation` is either a `Renderer` or a format string whose placeholders
+refer to the result's fields and the request's arguments. A renderer is a pure function that takes
+the result as decoded JSON and returns the lines and tables for the CLI to print. With `--json`, the
+CLI prints the raw result instead, and ignores all renderer output except `StderrNotice` items.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class StderrNotice(NamedTuple):
 class TextTable:
     """A table to print.
 
-    `columns` is a space-separated list of column names. Each column shows the row's field of the
-    same name, unless `cells` provides a function that computes it.
+    `columns` is a space-separated list of column names. Each cell shows the row field with the same
+    name as the column, unless `cells` provides a function that computes the cell's value.
     """
 
     def __init__(self, rows: Iterable[Mapping[str, Any]], columns: str, **cells: Cell) -> None:
@@ -40,7 +40,10 @@ class TextTable:
 
 
 Output = Iterable[str | bytes | TextTable | StderrNotice]
-"""The items to print. Strings have control characters escaped; bytes are printed as raw JSON."""
+"""The items to print.
+
+Control characters in strings are escaped. Bytes contain JSON and are printed unchanged.
+"""
 
 Renderer = Callable[[Any, Mapping[str, Any]], Output]
 """A function that renders a result or stream item, given the request's arguments."""
@@ -120,7 +123,10 @@ def project(result: type[Result], source: object, **given: Any) -> Result:
 
 
 def to_jsonable(value: Any) -> Any:
-    """Convert a value to JSON types. Keys, bytes (as base64) and times become strings."""
+    """Convert a value to JSON-compatible types.
+
+    Mapping keys and timestamps are converted to strings, and bytes are base64-encoded.
+    """
     try:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
     # The value contains a None, boolean or tuple key, or a MessagePack extension type.

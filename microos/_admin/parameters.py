@@ -31,7 +31,10 @@ class CliSyntax:
     """The option's flag, if it differs from the parameter name."""
     metavar: str = ""
     parse: Callable[[str], Any] | None = None
-    """Parses one argument, or raises ValueError. For a mapping, it returns a (key, value) pair."""
+    """A function that parses one argument and raises ValueError if the argument is invalid.
+
+    For a mapping parameter, the function returns a (key, value) pair.
+    """
     complete: str = ""
     """The name of the function in `_cli/completion.py` that provides shell completions."""
     prompt: str = ""

@@ -7,15 +7,17 @@
     declaration ──┤                                                                     ├─▶ invoke
                   └─▶ HTTP route and OpenAPI schema, if it declares `http` ─────────────┘
 
-The signature is the schema. Positional parameters become arguments of the command, keyword-only
-parameters become options, and the docstring becomes its help, with `Args:` describing the options.
-The docstring's first paragraph is the summary in command lists, so it must fit on one line there.
-An async generator declares a stream. The first parameter receives the node, and the parameters
-`timeout` (in seconds) and `caller` are injected rather than sent by the client.
+The function's signature defines the operation's schema. Positional parameters become arguments of
+the command, keyword-only parameters become options, and the docstring becomes the command's help
+text, with `Args:` describing the options. The docstring's first paragraph is used as the summary in
+command listings, so it must fit on one line. An async generator defines a streaming operation. The
+first parameter receives the node, and the parameters `timeout` (in seconds) and `caller` are
+injected rather than sent by the client.
 
-The command line imports every module of `operations/`, so these modules must not import trio. They
-import the types of a node's features under `if TYPE_CHECKING:`, and `AdminOperation.result` runs
-those imports when a schema needs them. Parameter types must be imported normally.
+The CLI imports every module in `operations/`, so these modules must not import trio. Types from the
+node's feature packages are therefore imported under `if TYPE_CHECKING:`, and
+`AdminOperation.result` performs those imports lazily when it needs to build a schema. Parameter
+types must be imported normally.
 """
 
 from __future__ import annotations
@@ -84,7 +86,10 @@ class AdminOperation:
     http: str | None = None
     """The HTTP route, such as `PUT /store/{bucket}/{key}`, or None to not expose it over HTTP."""
     command: str | None = ""
-    """The CLI command name. Defaults to `name` with spaces for dots; None means no command."""
+    """The CLI command name, or None if the operation has no command.
+
+    Defaults to `name` with the dots replaced by spaces.
+    """
     show: Renderer | str | None = None
     """How the command prints a result (`output.py`)."""
     confirm: str = ""
@@ -94,7 +99,10 @@ class AdminOperation:
     not_found: AbsenceCheck | None = None
     """A check that makes the command fail if the requested item doesn't exist."""
     check: Callable[[Arguments], None] | None = None
-    """A validator that raises ValueError for conflicting arguments. It also runs in the CLI."""
+    """A validator that raises ValueError for conflicting arguments.
+
+    The validator runs in the CLI as well as on the node.
+    """
     resource: str = ""
     """The operation's resource name in policy rules. Defaults to `name`."""
     scope_for: Callable[[Arguments], str] | None = None
@@ -104,14 +112,14 @@ class AdminOperation:
     before_join: bool = False
     """Whether the operation may run before the node has received the cluster's policy."""
     mutates: bool | None = None
-    """Whether the operation modifies state, so that a lost response makes its outcome uncertain.
+    """Whether the operation modifies state. If so, a lost response leaves the outcome uncertain.
 
     By default, this is inferred from `scope`.
     """
     binary: bool = False
     """Whether the control socket sends results without converting them to JSON types."""
     local: bool = False
-    """Whether the operation reads only the local replica. HTTP responses report this in `meta`."""
+    """Whether the operation reads only the local replica. Reported in the HTTP `meta` object."""
     is_absent: Callable[[Any], bool] = lambda result: result is None
     """A predicate that identifies "not found" results, which the HTTP API reports as 404."""
     readers: int = 8
@@ -185,7 +193,8 @@ class AdminOperation:
         """Authorize a request, validate its arguments, and run the operation as the caller.
 
         Returns:
-            The result. A stream passes its items to `caller.send` and returns None.
+            The operation's result, or None for a streaming operation, whose items are passed to
+            `caller.send`.
 
         Raises:
             UnauthorizedError: If the caller may not run the operation.
@@ -306,7 +315,7 @@ def view(name: str, http: str, **options: Any) -> Callable[[Function], Function]
 
 @cache
 def operations() -> Mapping[str, AdminOperation]:
-    """Return all operations by name. The first call imports the modules that declare them."""
+    """Return all operations by name, importing their modules on the first call."""
     for path in sorted(Path(__file__).with_name("operations").glob("[!_]*.py")):
         import_module(f"{__package__}.operations.{path.stem}")
     return _operations

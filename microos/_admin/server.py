@@ -1,9 +1,9 @@
 """Serves one connection to the control socket.
 
 One task reads from the connection, each request runs in its own task, and another task sends stream
-heartbeats. Streams are reauthorized on every heartbeat, so they are terminated soon after the
-account's access is revoked. Errors affect only this connection. Closing the connection cancels its
-requests, which releases any locks that they hold.
+heartbeats. Streams are reauthorized on every heartbeat, so a stream is terminated soon after its
+account's access is revoked. An error on one connection doesn't affect the others. When the
+connection closes, its requests are cancelled and any locks that they hold are released.
 """
 
 from __future__ import annotations
@@ -88,7 +88,8 @@ class ControlConnection:
     async def reject(self, error: MicroosError) -> None:
         """Reject the connection with an error.
 
-        The request is read first, because closing a socket with unread data causes a TCP reset.
+        The client's request is read before the socket is closed, because closing a socket with
+        unread data causes a TCP reset.
         """
         with self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT):
             await self._stream.receive_some(limits.RPC_CHUNK)

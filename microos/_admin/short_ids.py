@@ -1,8 +1,8 @@
 """Expansion of abbreviated IDs, such as the eight-digit trace IDs that the console shows.
 
 As in Git, any unique prefix of at least four digits can be used in place of the full ID. A
-parameter opts in with a `ShortId` annotation, and `AdminOperation.invoke` expands its argument on
-the node, so the command line and the HTTP API accept the same abbreviations.
+parameter opts in with a `ShortId` annotation, and `AdminOperation.invoke` expands the abbreviated
+ID on the node, so the command line and the HTTP API accept the same abbreviations.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class ShortId:
 
 
 def unique_id(kind: str, prefix: str, matches: Iterable[str]) -> str:
-    """Return the only match, or `prefix` if there is none. Raise if the prefix is ambiguous."""
+    """Return the single matching ID, or `prefix` if no ID matches.
+
+    Raises `RejectedError` if the prefix is ambiguous.
+    """
     ids = sorted(set(matches))
     if len(ids) > 1:
         listed = ", ".join(ids[:CANDIDATES_MAX]) + (", ..." if len(ids) > CANDIDATES_MAX else "")

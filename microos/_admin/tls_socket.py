@@ -2,7 +2,7 @@
 
 `ssl.SSLSocket` is unsuitable because OpenSSL connections aren't thread-safe, and one thread may be
 waiting for a response while another sends a cancellation. This class protects the TLS session with
-a lock, which threads release before they block on the underlying socket.
+a lock. A thread releases the lock before blocking on the underlying socket.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class TlsSocket:
     """A TLS connection to a node whose certificate has been verified.
 
     Args:
-        plain: A connected socket with a timeout, which this object takes ownership of.
+        plain: A connected socket with a timeout set. This object takes ownership of the socket.
 
     Raises:
         ValueError: If the secret is malformed.

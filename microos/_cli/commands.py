@@ -1,9 +1,9 @@
 """The `microos` command, which can administer a cluster through any of its nodes.
 
-It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command takes little
-longer than interpreter startup plus one round trip. Most commands are derived from the admin
-operations in `_admin/operations/`. Only commands that need custom client-side logic are implemented
-in this package.
+It uses a blocking socket (`_admin/client.py`) and never imports trio, so a command's run time is
+dominated by interpreter startup and a single round trip. Most commands are derived from the admin
+operations in `_admin/operations/`. This package implements only the commands that need custom
+client-side logic.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """`microos completion`, and shell completion of names, as in `microos config get or<TAB>`.
 
-Click completes commands and options itself. To complete resource names, it calls the functions in
-this module, which query a running node. If the node doesn't respond, they silently return no
-suggestions.
+Click completes commands and options itself. To complete resource names, Click calls the functions
+in this module, which query a running node. If the node doesn't respond, the functions silently
+return no suggestions.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from microos._cli.target import CommandTarget, click, completion_script, global_
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
-"""Seconds to wait for the node. This is short because the user's shell is blocked."""
+"""Seconds to wait for the node. The timeout is short because completion blocks the user's shell."""
 
 LEADERS = "microos.leader"
 """The lock namespace for leader elections, copied from `sync/_lock.py` to avoid importing trio."""
@@ -107,7 +107,8 @@ def completion(shell: str) -> None:
     """Print a shell completion script.
 
     The script completes commands and options. It also queries a running node to complete the names
-    of services, config documents, buckets and other resources. In zsh, load it after compinit.
+    of services, config documents, buckets and other resources. In zsh, load the script after
+    compinit.
 
     \b
     Examples:

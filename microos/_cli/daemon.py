@@ -2,9 +2,9 @@
 
 Settings come from a file, the environment and the command line, and all invalid settings are
 reported together. SIGTERM and SIGINT shut the node down gracefully, a second signal aborts the
-handover, and `microos leave` decommissions the node. The process exits with code 0 unless it failed
-to hand over data that another node could have accepted. `microos-node recover` is implemented in
-`recover.py`.
+handover, and `microos leave` decommissions the node. After a shutdown, the exit code is 0 unless
+the node failed to hand over data that another node could have accepted. `microos-node recover` is
+implemented in `recover.py`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LOG_FILE = "log.json"
 """The name of the log file in the data directory."""
 
 LOG_FILE_SIZE = 1_000_000
-"""The size in bytes at which the log file is rotated. It is low to suit hosts with small disks."""
+"""The size in bytes at which the log file is rotated, kept low for hosts with small disks."""
 
 NO_FILE = "none"
 

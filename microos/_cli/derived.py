@@ -10,7 +10,7 @@
 | `tuple`, `Mapping` | can be repeated; a mapping takes NAME=VALUE |
 | `Json` | JSON, or a string with `--text` |
 
-`CliSyntax` annotations refine this. Commands are built on demand, to keep startup fast.
+`CliSyntax` annotations customize this mapping. Commands are built on demand, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ def custom(words: str) -> Callable[[Callable[..., Any]], None]:
     """Register a custom command, which receives a `CommandTarget` and may return an exit code.
 
     If an operation declares a command with the same name, the custom command inherits the
-    operation's help text and parameters, in addition to any click parameters that it declares
-    itself.
+    operation's help text and parameters, in addition to its own click parameters.
     """
 
     def register(function: Callable[..., Any]) -> None:
@@ -274,7 +273,7 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         text: If true (`--text`), return the string without decoding it.
 
     Raises:
-        UsageError: If the value isn't valid JSON. The message shows how to pass a string.
+        UsageError: If the value isn't valid JSON. The error message explains how to pass a string.
     """
     if value == "-":
         value = sys.stdin.buffer.read().decode("utf-8", "surrogateescape").removesuffix("\n")

@@ -1,9 +1,9 @@
 """Runs a command while holding a lock, and terminates it if the lock is lost.
 
-The command receives its fencing token in MICROOS_FENCING_TOKEN, but not the cluster secret.
-The command may still be writing when the lock is lost, so it should include the token in every
-write. This allows a storage system that checks fencing tokens to reject writes from a stale lock
-holder.
+The fencing token is passed to the command in MICROOS_FENCING_TOKEN, and the cluster secret is
+removed from the command's environment. The command may still be writing when the lock is lost, so
+it should include the token in every write. This allows a storage system that checks fencing tokens
+to reject writes from a stale lock holder.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ def lock(target: CommandTarget, **arguments: Any) -> int:
 def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
     """Run a command as the leader of an election.
 
-    The command waits indefinitely to become the leader of the election NAME, and reports why it is
-    waiting. In all other respects it behaves like `microos lock`. An election is independent of a
-    lock with the same name.
+    `microos leader` waits indefinitely to win the election NAME, and reports the reason for the
+    wait. In all other respects it behaves like `microos lock`. An election and a lock with the same
+    name are independent of each other.
 
     Example:
         microos leader scheduler -- ./scheduler.sh

@@ -27,8 +27,9 @@ NODE_FILTER = "microos.logs.node"
 def _split_node_option(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> str:
     """Return the address to connect to, and store the node name or ID to filter by.
 
-    `--node` is both the global option and the natural name for the filter. A value is treated as an
-    address if it contains a colon or a slash, or if it names a data directory.
+    `--node` serves both as the global option that selects the node to connect to, and as the log
+    filter. A value is treated as an address if it contains a colon or a slash, or if it names a
+    data directory.
     """
     address = os.environ.get("MICROOS_NODE", "")
     for value in values:

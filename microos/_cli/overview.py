@@ -25,7 +25,7 @@ microos --help    list all commands"""
 def overview(target: CommandTarget) -> int:
     """Summarize the cluster and its most urgent problems.
 
-    This is the default command. If no node is reachable, it shows how to start one.
+    This is the default command. If no node is reachable, the command explains how to start one.
     """
     try:
         with target.client() as client:

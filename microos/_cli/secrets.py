@@ -1,7 +1,7 @@
 """Reads the cluster secret from a file that only its owner can access.
 
 The secret can't be passed as a command-line argument, because arguments are visible to every user
-on the machine. It is always read from a file or from MICROOS_SECRET.
+on the machine. The secret is always read from a file or from MICROOS_SECRET.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     """Print a table.
 
     When output is piped, each row is printed on a single line without truncation. If the table is
-    too wide for a terminal, node IDs are abbreviated, since commands accept their prefixes, and
-    other cells are wrapped.
+    too wide for a terminal, node IDs are abbreviated (commands accept ID prefixes) and other cells
+    are wrapped.
     """
     cells = [[_cell(value) for value in row] for row in rows]
     if not sys.stdout.isatty():

@@ -254,7 +254,8 @@ def _store_secret(context: click.Context, _: click.Parameter, path: str | None) 
 def prompt_secret(what: str, *, is_new: bool = False) -> str:
     """Prompt for a secret or, without a terminal, read it from the first line of standard input.
 
-    Secrets are never passed as arguments, because those are visible to every user on the machine.
+    Secrets are never passed on the command line, because arguments are visible to every user on the
+    machine.
 
     Args:
         is_new: Prompt twice, to catch typing errors.

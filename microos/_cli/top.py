@@ -32,7 +32,7 @@ REFRESH_INTERVAL = 1.0
 """Seconds between refreshes."""
 
 NAME_MIN = 16
-"""The minimum width of the name column. Columns on the right are dropped to preserve it."""
+"""The minimum width of the name column. In a narrow terminal, the rightmost columns are hidden."""
 
 Row = dict[str, Any]
 

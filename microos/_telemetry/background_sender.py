@@ -5,7 +5,7 @@
 Invariants:
 - `put` never blocks and takes no lock, so it is safe in signal handlers and during a fork.
 - Every item is either sent or counted in `dropped`, unless the process exits first.
-- A run of consecutive failures is reported once.
+- Only the first in a series of consecutive failures is reported.
 - At exit, all senders share a single `FLUSH_TIMEOUT` deadline for draining their queues.
 """
 
@@ -30,8 +30,9 @@ FLUSH_TIMEOUT = 2.0
 """Seconds that `flush` waits at most, so that a hung destination can't block process exit."""
 
 LINGER = 0.02
-"""Seconds to wait for more items before sending. Waking the thread for every log line would cost
-the application more than writing the line does.
+"""Seconds to wait for more items before sending.
+
+Waking the thread for every log line would be more expensive than writing the line.
 """
 
 RETRY_BACKOFF = Backoff(1.0, 60.0)
@@ -47,12 +48,13 @@ class BackgroundSender(Generic[T]):
     Args:
         name: The name of the thread.
         send: Delivers one item, and signals failure by raising any exception.
-        on_failure: Called from the thread with the first exception after a success.
+        on_failure: Called from the sender thread with the exception when a delivery fails. It isn't
+            called again until a delivery has succeeded.
         capacity: The queue length at which new items are dropped.
-        attempts: The maximum number of delivery attempts per item. If above 1, each failure
-            triggers a backoff.
-        after_fork: Called in a forked child, before the sender restarts there with an empty queue.
-            If None, the sender is not restarted in child processes.
+        attempts: The maximum number of delivery attempts per item. If this is greater than 1, the
+            sender backs off after each failure.
+        after_fork: Called in a forked child, before the sender is restarted with an empty queue. If
+            None, the sender is not restarted in child processes.
     """
 
     def __init__(
@@ -96,7 +98,10 @@ class BackgroundSender(Generic[T]):
         return self._overflowed + self._undelivered
 
     def put(self, item: T, is_urgent: bool = False) -> None:
-        """Queue an item, or drop it if the queue is full. Urgent items get twice the capacity."""
+        """Queue an item, or drop it if the queue is full.
+
+        Urgent items are accepted until the queue reaches twice its normal capacity.
+        """
         if self._queue.qsize() < (2 * self.capacity if is_urgent else self.capacity):
             self._queue.put(item)
         else:

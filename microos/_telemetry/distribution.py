@@ -114,8 +114,8 @@ class Distribution(msgspec.Struct, array_like=True):
         """Add the values of another distribution to this one.
 
         Args:
-            other: The distribution to merge in. If it has a lower resolution, this distribution is
-                downscaled to match.
+            other: The distribution to merge in. If `other` has a lower resolution, this
+                distribution is downscaled to match.
         """
         while self.factor > other.factor:
             self._coarsen()

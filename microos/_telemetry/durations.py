@@ -23,7 +23,7 @@ class SpanDurations(Histogram):
 
     The `outcome` label is `ok`, `cancelled` or the name of an exception type. Recent durations are
     also tracked separately, because `node.history` samples them every 10 seconds, and diffing the
-    whole histogram against an earlier copy would be much slower.
+    whole histogram against an earlier snapshot would be much slower.
 
     Args:
         label: The label that holds the span name. If empty, spans aren't broken down by name.

@@ -5,8 +5,8 @@ from __future__ import annotations
 identity: dict[str, str] = {}
 """The Elastic Common Schema fields `service.name`, `service.version` and `service.node.name`.
 
-This is empty until a node opens. If the process has several nodes, it describes the first node that
-was opened.
+The dictionary is empty until a node is opened. If the process runs several nodes, the fields
+describe the one that was opened first.
 """
 
 

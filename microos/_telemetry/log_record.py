@@ -2,8 +2,8 @@
 
     gossip.joined node=3f… name=b address=127.0.0.1:7947
 
-A diagnostic event is logged only if its class declares `_logged_as = (level, event_name)`. The name
-is explicit so that renaming the class can't change what operators search for.
+A diagnostic event is logged only if its class declares `_logged_as = (level, event_name)`. The
+event name is declared explicitly so that renaming the class doesn't break operators' log searches.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ from typing import Any
 import msgspec
 
 NAMES_MAX = 4096
-"""The capacity of the node name cache. Once it is full, new nodes are logged by ID."""
+"""The maximum number of cached node names. Any additional nodes are logged by ID instead."""
 
 ITEMS_MAX = 16
-"""Text output truncates lists to this many items and appends `+n`. JSON output is complete."""
+"""The maximum number of list items to show in text output.
+
+Longer lists end with `+n`, where n is the number of omitted items. JSON output is never truncated.
+"""
 
 
 class LogRecord(msgspec.Struct, frozen=True):

@@ -3,8 +3,8 @@
     metric   Counter("orders", ..., ["shop", "kind"])
     series   orders.labels("berlin", "book")            one for each combination of label values
 
-A metric without labels has a single series, whose methods it exposes directly. Metrics and series
-are thread-safe, and their API follows prometheus_client.
+A metric without labels has a single series, and you can call that series' methods directly on the
+metric. Metrics and series are thread-safe, and their API is modeled on prometheus_client.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ START_TIME_NS = time.time_ns()
 _logger = logging.getLogger("microos.metrics")
 
 _lock = threading.RLock()
-"""Guards all metric values. It is reentrant because a signal handler that updates a metric may
-interrupt the thread that holds it.
+"""Guards all metric values.
+
+The lock is reentrant because a signal handler may update a metric while the interrupted thread is
+holding the lock.
 """
 
 # Acquire the lock before forking. If another thread held it during the fork, it would remain locked
@@ -219,7 +221,7 @@ class Metric(Generic[S]):
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values, such as
             `{"shop": "berlin"}`. By default, the metric has no labels.
-        registry: The registry to add the metric to. Defaults to the process-wide one.
+        registry: The registry to add the metric to. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If a name is invalid, or a metric with the same name but a different type or
@@ -260,7 +262,7 @@ class Metric(Generic[S]):
                     "may contain only letters, digits and underscores"
                 )
         self.name = name.removesuffix("_total") if self.kind == "counter" else name
-        """The metric name. For a counter, it excludes the `_total` suffix."""
+        """The metric name, without the `_total` suffix in the case of a counter."""
         self.help = help
         """A description of what the metric measures."""
         self.label_names = tuple(labels)
@@ -283,8 +285,8 @@ class Metric(Generic[S]):
         """Return the series for a combination of label values, creating it if necessary.
 
         On hot paths, cache the returned series instead of looking it up on every update. Once a
-        metric has 1,000 series, all new combinations share a single series whose labels are
-        `overflow`.
+        metric has 1,000 series, all new label combinations share a single series, in which every
+        label has the value `overflow`.
 
         Args:
             values: The label values, in the order of `label_names`. They are converted to strings.
@@ -343,14 +345,14 @@ class Metric(Generic[S]):
 class Counter(Metric[CounterSeries]):
     """A metric that only increases, such as the number of requests served.
 
-    Prometheus exposes it with the suffix `_total`. Counters are thread-safe.
+    In Prometheus output, the metric name has the suffix `_total`. Counters are thread-safe.
 
     Args:
         name: The metric name, consisting of letters, digits and underscores.
         help: One sentence that describes what is counted.
         labels: A sequence of label names, or a mapping from names to default values, such as
             `{"shop": "berlin"}`. By default, the counter has no labels.
-        registry: The registry to add the counter to. Defaults to the process-wide one.
+        registry: The registry to add the counter to. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If a name is invalid, or a different metric is already registered under `name`.
@@ -375,7 +377,7 @@ class Counter(Metric[CounterSeries]):
             amount: A non-negative number to add. Defaults to 1.
 
         Raises:
-            ValueError: If `amount` is negative, or a label has no default.
+            ValueError: If `amount` is negative, or a label has no default value.
         """
         self.labels().inc(amount)
 
@@ -392,7 +394,7 @@ class Gauge(Metric[GaugeSeries]):
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values. By default,
             the gauge has no labels.
-        registry: The registry to add the gauge to. Defaults to the process-wide one.
+        registry: The registry to add the gauge to. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If a name is invalid, or a different metric is already registered under `name`.
@@ -446,10 +448,10 @@ class Histogram(Metric[HistogramSeries]):
         help: One sentence that describes what is measured.
         labels: A sequence of label names, or a mapping from names to default values. By default,
             the histogram has no labels.
-        between: The `(low, high)` range covered by the buckets exposed to Prometheus, with one
-            bucket per power of two. Defaults to 0.1 ms to 30 s, or 64 bytes to 1 GiB if the name
-            ends with `_bytes`.
-        registry: The registry to add the histogram to. Defaults to the process-wide one.
+        between: The `(low, high)` range of the Prometheus buckets. There is one bucket per power of
+            two. The default range is 0.1 ms to 30 s, or 64 bytes to 1 GiB if the name ends with
+            `_bytes`.
+        registry: The registry to add the histogram to. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If a name or `between` is invalid, or a different metric is already registered
@@ -492,7 +494,7 @@ class Histogram(Metric[HistogramSeries]):
             value: A finite number, in the metric's unit.
 
         Raises:
-            ValueError: If `value` is infinite or NaN, or a label has no default.
+            ValueError: If `value` is infinite or NaN, or a label has no default value.
         """
         self.labels().observe(value)
 

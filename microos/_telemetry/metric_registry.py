@@ -44,7 +44,7 @@ class MetricFamily(msgspec.Struct, array_like=True):
     """
 
     name: str
-    """The metric name. For a counter, it excludes the `_total` suffix."""
+    """The metric name, without the `_total` suffix in the case of a counter."""
     kind: str
     """`counter`, `gauge` or `histogram`."""
     help: str
@@ -71,8 +71,8 @@ Source = Callable[[], Iterable[MetricFamily]]
 class Registry:
     """A collection of metrics that are exported together.
 
-    Most applications only need the process-wide `microos.metrics.registry`, which metrics are added
-    to by default. A separate registry is useful in tests.
+    By default, metrics are added to the process-wide `microos.metrics.registry`, which is
+    sufficient for most applications. A separate registry is useful in tests.
 
     Example:
         >>> registry = microos.metrics.Registry()
@@ -98,7 +98,8 @@ class Registry:
             labels: Label names and values, such as `region="eu"`. Values are converted to strings.
 
         Raises:
-            ValueError: If a label name is invalid or is `le`, which histograms use.
+            ValueError: If a label name is invalid or is `le`, which is reserved for histogram
+                buckets.
         """
         for name in labels:
             if not NAME.fullmatch(name) or name == "le":
@@ -161,4 +162,4 @@ class Registry:
 
 
 registry = Registry()
-"""The process-wide default registry. While a node is open, it includes the node's metrics."""
+"""The process-wide default registry, which also includes the metrics of any open node."""

@@ -1,7 +1,7 @@
 """Process metrics: CPU time, memory, file descriptors, threads and garbage collection.
 
-The names match those of prometheus_client, so existing dashboards work unchanged. Most values come
-from /proc and are omitted on systems that lack it.
+The metric names are the same as in prometheus_client, so existing dashboards work unchanged. Most
+values are read from /proc, and are omitted if /proc isn't available.
 
 Source: proc(5); https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics
 """
@@ -49,7 +49,10 @@ def cpu_time() -> float:
 
 
 def memory() -> int:
-    """Return the resident set size in bytes. Without /proc, fall back to the peak size."""
+    """Return the resident set size in bytes.
+
+    If /proc isn't available, the peak resident set size is returned instead.
+    """
     try:
         with open("/proc/self/statm", encoding="utf-8") as file:
             return int(file.read().split()[1]) * _PAGE

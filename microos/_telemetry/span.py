@@ -44,9 +44,11 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str
     """The span ID, 16 hex digits."""
     kind: str
-    """The span kind. It is one of `call`, `attempt`, `handler`, `publish`, `store`, `config`,
-    `lock`, `commit`, `span` and `server` (an HTTP request). OpenTelemetry spans use their own kind,
-    in lowercase.
+    """The span kind.
+
+    This is one of `call`, `attempt`, `handler`, `publish`, `store`, `config`, `lock`, `commit`,
+    `span` and `server` (an HTTP request). Spans created by OpenTelemetry instrumentation use the
+    lowercase name of their `SpanKind`.
     """
     name: str
     """The name of the operation. For a call, this is `service.function`."""

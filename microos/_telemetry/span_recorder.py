@@ -8,12 +8,13 @@
      └─ attempt ───────────── span ID ──────────▶ handler shop.order
                                                   └─ checkout
 
-The current span is stored in a context variable, so any span started inside its block becomes its
-child, including spans in tasks and threads that the block starts.
+The current span is stored in a context variable, so a span that is started inside another span's
+`with` block becomes a child of that span. This also applies in tasks and threads that inherit the
+block's context.
 
-A node buffers its most recent spans in memory and doesn't send them anywhere by default. A trace is
-retained if one of its spans failed or was slow, if it was sampled, or if the application calls
-`OpenSpan.keep`. `trace/_traces.py` stores the retained traces.
+A node buffers its most recent spans in memory and doesn't export them by default. A trace is
+retained if it contains a failed or slow span, if it is selected by sampling, or if the application
+calls `OpenSpan.keep`. `trace/_traces.py` stores the retained traces.
 """
 
 from __future__ import annotations
@@ -59,8 +60,9 @@ INTERNAL = "own"
 """The span kind for a node's internal work, which isn't part of any request."""
 
 NON_REQUEST_KINDS = {INTERNAL, "commit"}
-"""Span kinds that never cause a trace to be stored. `commit` is included because nodes also commit
-internal changes.
+"""Span kinds that never cause a trace to be stored.
+
+`commit` is included because nodes also commit internal changes that aren't part of any request.
 """
 
 SERVER = "server"
@@ -114,8 +116,8 @@ class DurationSink(Protocol):
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """A span in progress, as returned by `microos.span`.
 
-    Use it as a context manager: it is the current span inside the block, and ends when the block
-    exits. Use `span[name] = value` to set a field.
+    Use it as a context manager. It becomes the current span when the block is entered, and ends
+    when the block exits. Use `span[name] = value` to set a field.
 
     Example:
         >>> with microos.span("checkout", order="o-1") as span:
@@ -129,7 +131,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     _parent: int
     _kind: str
     name: str
-    """The name of the operation. It can be changed while the span is open."""
+    """The name of the operation. You can change the name while the span is open."""
     _fields: Mapping[str, Any]
     _durations: DurationSink | None
     _id: int
@@ -156,17 +158,17 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     def event(self, text: str) -> None:
         """Add an event to the span, timestamped with the current time.
 
-        A span holds at most 64 events, and ignores any further ones.
+        A span holds at most 64 events; subsequent events are discarded.
 
         Args:
-            text: A description of the event. It is truncated to 1,000 characters.
+            text: A description of the event, truncated to 1,000 characters.
         """
         if len(self._events) < limits.SPAN_EVENTS_MAX:
             now = self._trace.recorder.now() + self._trace.clock_offset
             self._events = (*self._events, SpanEvent(now, safe_str(text)[: limits.SPAN_TEXT_MAX]))
 
     def keep(self) -> None:
-        """Retain this trace even if it wasn't slow, failed or sampled.
+        """Retain this trace even if it isn't slow, didn't fail and wasn't sampled.
 
         The `trace.rate` limit still applies.
         """
@@ -180,7 +182,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     def _record_attempt(self, number: int, node: str, took: float, error: str) -> None:
         """Record a finished call attempt.
 
-        For a call that succeeds on its first attempt, callers can simply set `_node` instead.
+        If a call succeeds on its first attempt, setting `_node` is sufficient.
 
         Args:
             number: The attempt number, starting at 1.
@@ -192,7 +194,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         self._attempts += (CallAttempt(self._id + number, node, started, took, error),)
 
     def _end(self, error: BaseException | None = None) -> None:
-        """End the span. Only call this directly if the span isn't used as a context manager."""
+        """End the span. Don't call this directly if the span is used as a context manager."""
         trace = self._trace
         recorder = trace.recorder
         took = self.duration = recorder.now() - self._started
@@ -266,13 +268,13 @@ class SpanRecorder:
         self.synchronize()
         self._random = random
         self._ids = count(random.getrandbits(54) * IDS_PER_SPAN, IDS_PER_SPAN)
-        """Generates span IDs. A counter suffices, since IDs need only be unique per trace."""
+        """The span ID generator. A counter suffices, as IDs need only be unique per trace."""
         self._sampled_below = int(settings.sample * SAMPLE_RANGE)
         self.slow = settings.slow
         self.node = ""
         """The node's name."""
         self.service = ""
-        """The node's first service. All spans except handler spans are attributed to it."""
+        """The node's first service, to which all spans except handler spans are attributed."""
         self.new: list[OpenSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
@@ -366,8 +368,9 @@ class SpanRecorder:
         """Queue a trace for storage, subject to the rate limit.
 
         Args:
-            is_sample: Whether the trace was selected only by sampling. Such traces can't use the
-                last half of the token bucket, which is reserved for failed and slow traces.
+            is_sample: Whether sampling is the only reason to retain the trace. If so, the trace is
+                dropped unless the token bucket is more than half full, which reserves capacity for
+                failed and slow traces.
         """
         now, id = self.now(), trace.hex()
         self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
@@ -385,7 +388,10 @@ class SpanRecorder:
         self.retained[id] = self.read([id])
 
     def read(self, traces: Collection[str]) -> list[Span]:
-        """Return the spans of `traces`. If there are too many, prefer failed and root spans."""
+        """Return the spans that belong to `traces`.
+
+        If there are more than `TRACE_SPANS_MAX`, failed spans and root spans take priority.
+        """
         ids = {bytes.fromhex(trace): None for trace in traces}
         found = [
             span
@@ -405,8 +411,9 @@ class SpanRecorder:
     def close(self) -> None:
         """Discard all spans once the node has stopped.
 
-        Spans form a reference cycle with this recorder, and the garbage collector doesn't track
-        them (`gc=False`) because traversing thousands of spans would slow down every call.
+        This breaks the reference cycle between the spans and the recorder. The garbage collector
+        can't collect that cycle, because spans are untracked (`gc=False`) to avoid slowing down
+        calls.
         """
         self.new = []
         self._blocks.clear()
@@ -425,8 +432,8 @@ class SpanRecorder:
     def root_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
         """Return the most recent root spans of requests, newest first.
 
-        The span of an HTTP request also counts as a root if it has a remote parent, because the
-        client may record its part of the trace elsewhere.
+        An HTTP request's span counts as a root even if it has a remote parent, because the client
+        may record its part of the trace elsewhere.
         """
         found: list[Span] = []
         for span in reversed(self.spans):
@@ -518,7 +525,10 @@ _current: ContextVar[OpenSpan | None] = ContextVar("microos_span", default=None)
 external_tracer: ExternalTracer | None = None
 
 recorders: list[SpanRecorder] = []
-"""The recorders of all open nodes. The first one also records spans that aren't tied to a node."""
+"""The recorders of all open nodes.
+
+Spans that aren't associated with a particular node are recorded by the first recorder.
+"""
 
 _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSettings())
 
@@ -526,14 +536,14 @@ _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSet
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
     """Create a span that measures the duration of a `with` block.
 
-    The span is a child of the current span, or starts a new trace if there is none. Spans can only
-    be queried later if a node is open when they are created.
+    The span is a child of the current span, or starts a new trace if there is none. If no node is
+    open when the span is created, the span can't be queried later.
 
     Args:
         name: The name of the operation, such as `checkout`. Use a low-cardinality name, and put
             request-specific details in `fields`.
-        parent: The headers of an incoming HTTP request, to continue the client's trace instead of
-            the current one. Defaults to None.
+        parent: The headers of an incoming HTTP request. If given, the span continues the client's
+            trace instead of the current trace. Defaults to None.
         fields: Attributes of this particular request, such as an order ID. Values other than
             numbers, booleans and None are converted to strings.
 

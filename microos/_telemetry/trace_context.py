@@ -2,9 +2,9 @@
 
     traceparent: 00-<trace ID, 32 hex digits>-<parent span ID, 16 hex digits>-<flags>
 
-`tracestate` and `baggage` belong to other systems and are propagated unchanged. Without a
-`traceparent`, Zipkin's B3 headers are used instead. Invalid headers are ignored, so the request
-starts a new trace.
+`tracestate` and `baggage` belong to other systems and are propagated unchanged. If there is no
+`traceparent` header, Zipkin's B3 headers are used instead. Invalid headers are ignored, in which
+case the request starts a new trace.
 
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 """

@@ -76,8 +76,9 @@ BODY_MAX = 2 * MIB
 """The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 QUEUE_TIMEOUT = 10.0
-"""Seconds that a request may wait for a worker thread. After that long, the client has probably
-given up.
+"""Seconds that a request may wait for a worker thread.
+
+If the wait is any longer, the client has probably timed out already.
 """
 
 HEARTBEAT_INTERVAL = 1.0
@@ -104,12 +105,12 @@ all the others.
 def create_app(node: Any = None) -> Starlette:
     """Return an ASGI application that serves health probes, metrics, the HTTP API and the console.
 
-    It also includes the OAuth endpoints. Mount it in a FastAPI or Starlette application, or run it
-    with any ASGI server.
+    The application also serves the OAuth endpoints. Mount it in a FastAPI or Starlette application,
+    or run it with any ASGI server.
 
     Args:
-        node: The `microos.blocking` node to expose. Defaults to the only node that is open in this
-            process at the time of each request.
+        node: The `microos.blocking` node to expose. By default, each request uses the node that is
+            currently open in this process, provided that there is exactly one.
 
     Example:
         >>> from fastapi import FastAPI

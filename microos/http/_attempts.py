@@ -1,8 +1,8 @@
 """Load balancing and retries for the HTTP client adapters.
 
-The request's host is a service name. The router picks an instance and records the outcome
-(`router/_choice.py`). A failed request is retried on another instance if its method is idempotent
-and the `SERVICE.*` policy allows it.
+The host in the request URL is treated as a service name. The router picks an instance and records
+the outcome (`router/_choice.py`). A failed request is retried on another instance if its HTTP
+method is idempotent and the `SERVICE.*` policy permits retries.
 
 Source: RFC 9110, section 9.2.2, for the idempotent methods.
 """
@@ -20,18 +20,20 @@ from microos.router._choice import SelectedInstance
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
 
 UNAVAILABLE = 503
-"""The status code for an instance that can't serve requests. It counts as a failure for the
-instance's circuit breaker.
+"""The status code that an instance returns when it can't serve requests.
+
+The instance's circuit breaker counts such a response as a failure.
 """
 
 UPSTREAM_FAILED = (502, 504)
-"""The status codes for a failure in one of the instance's dependencies. They don't trip the
-instance's circuit breaker.
+"""The status codes that an instance returns when one of its dependencies has failed.
+
+These responses don't trip the instance's circuit breaker.
 """
 
 
 class HttpAttempt:
-    """A context manager for one attempt. It suppresses errors if the request will be retried."""
+    """A context manager that wraps one attempt and suppresses its error if a retry will follow."""
 
     def __init__(
         self, node: Any, service: str, choice: SelectedInstance, *, may_retry: bool

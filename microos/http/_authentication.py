@@ -8,7 +8,7 @@
     application = WsgiAuthMiddleware(application)                             Django, in wsgi.py
 
 The node verifies tokens locally. Calls made during the request carry the token, so handlers in
-other services see the same account. The identity remains in effect until the request is complete,
+other services see the same identity. The identity remains in effect until the request is complete,
 including any streamed response and Starlette background tasks (see `acting_as`).
 
 Source: RFC 6750, bearer tokens.
@@ -40,13 +40,15 @@ JSON = b"application/json"
 
 
 def authenticate_bearer(authorization: str, scope: str | None, node: Any = None) -> Identity | None:
-    """Authenticate a request and return its identity. This blocks, so call it from a thread.
+    """Authenticate a request and return the caller's identity.
+
+    This function blocks, so async code must run it in a worker thread.
 
     Args:
         authorization: The `Authorization` header, or an empty string if there is none.
         scope: The scope that the token must have. An empty string accepts any valid token, and None
             also allows anonymous requests.
-        node: A `microos.blocking` node. Defaults to the only open one.
+        node: A `microos.blocking` node. Defaults to the only open node in this process.
 
     Raises:
         UnauthorizedError: With the reason `no_token`, `unauthenticated` (the token is invalid) or
@@ -89,7 +91,8 @@ def sanitize_description(text: str) -> str:
 class NoParentheses:
     """A type that FastAPI can't read from a request, which makes it reject `Depends(requires)`.
 
-    Without the parentheses of `Depends(requires())`, the route would be silently unprotected.
+    Otherwise, omitting the inner parentheses from `Depends(requires())` would silently leave the
+    route unprotected.
     """
 
 
@@ -142,9 +145,10 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
 class _RequestBoundary:
     """Prevents an identity set by `requires` from leaking into the connection's next request.
 
-    That request may inherit the context and start while its predecessor is still running background
-    tasks. A dependency can't wrap `receive` and `send` as `AsgiAuthMiddleware` does, so it installs
-    this middleware in front of the application instead.
+    The next request may inherit the previous request's context, and may start while that request's
+    background tasks are still running. Unlike `AsgiAuthMiddleware`, a FastAPI dependency can't wrap
+    `receive` and `send`, so `requires` installs this middleware in front of the application
+    instead.
     """
 
     def __init__(self, app: AsgiApp) -> None:
@@ -276,7 +280,7 @@ class _WsgiResponseBody:
             yield part
 
     def close(self) -> None:
-        """Finish the request. The WSGI server calls this."""
+        """Finish the request. Called by the WSGI server."""
         try:
             self._context.run(getattr(self._parts, "close", tuple))
         finally:

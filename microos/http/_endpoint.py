@@ -148,7 +148,7 @@ class HttpCaller(AdminCaller):
 
 
 class OperationEndpoint:
-    """Handles the requests for one operation. Call its public methods in a worker thread."""
+    """Handles the HTTP requests for one operation. Public methods must run in a worker thread."""
 
     def __init__(self, binding: HttpBinding, get_node: Callable[[], Node]) -> None:
         self._binding = binding
@@ -324,7 +324,8 @@ class StreamReader:
     def read(self, timeout: float) -> bytes:
         """Block until events are available, and return them encoded as server-sent events.
 
-        This returns a keep-alive comment on timeout, and `b""` at the end of the stream.
+        If the timeout expires, a keep-alive comment is returned instead. At the end of the stream,
+        the result is `b""`.
         """
         items = self._caller.wait_for(self._receive(timeout))
         if items is None:

@@ -11,11 +11,11 @@
 | value, content type | `data` or `data_base64`, `datacontenttype` |
 | metadata | all other attributes; for a received event, they override the ones above |
 
-JSON data is stored in the same way as values published from Python, so handlers receive it in the
-same form.
+JSON data is stored with the same encoding as values published from Python, so handlers see no
+difference between the two.
 
-The CloudEvents SDK parses and validates events. It lacks the batch format and is too lenient for a
-server, so this module adds batches and a few stricter checks.
+The CloudEvents SDK parses and validates events. The SDK doesn't support the batch format and is too
+lenient for server-side use, so this module adds batch support and stricter validation.
 
 Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 """
@@ -56,14 +56,18 @@ def parse(headers: Mapping[str, str], body: bytes) -> list[NewEvent]:
     """Return the events of a request in binary, structured or batched mode.
 
     Raises:
-        ValueError: If an event is invalid. The message starts with the name of the attribute.
+        ValueError: If an event is invalid. The error message starts with the name of the invalid
+            attribute.
     """
     return [_to_new_event(event) for event in _parse(headers, body)]
 
 
 class _StrictFormat(JSONFormat):
     def read_data(self, body: bytes, datacontenttype: str | None) -> bytes | None:
-        """Return the raw body for `_value` to parse. The SDK accepts malformed JSON as a string."""
+        """Return the raw body, leaving `_value` to parse it.
+
+        The SDK's own implementation would accept malformed JSON and treat it as a string.
+        """
         return body or None
 
 
@@ -102,8 +106,8 @@ def _validated(attributes: dict[str, Any], data: Any, **raw: object) -> CloudEve
     """Validate a received event, and return it with all attributes converted to strings.
 
     Args:
-        raw: Attributes that bypass the SDK's parser, which would drop the nanoseconds of `time` and
-            decode events of version 0.3.
+        raw: Attributes that bypass the SDK's parser, which would truncate the nanoseconds in `time`
+            and accept CloudEvents 0.3.
     """
     current = {
         name: _string(name, value)

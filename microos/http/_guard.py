@@ -1,8 +1,8 @@
 """Authenticates HTTP API requests with an account's access token or the node token.
 
-A request with an account's access token may come from anywhere, and needs the scope of the admin
-operation that it runs (`HttpCaller` in `_endpoint.py`). The node token is read-only and is only
-accepted from the local machine.
+A request with an account's access token is accepted from any address, provided that the token has
+the scope required by the admin operation (see `HttpCaller` in `_endpoint.py`). The node token
+grants read-only access and is accepted only from the local machine.
 
     attack                                            stopped by
     another machine connects                          the connection's addresses
@@ -15,8 +15,9 @@ accepted from the local machine.
 
 No header can grant additional access. The token is sent in the `Authorization` header, which
 servers don't log, and never in a URL's path or query. `Basic` authentication is also accepted,
-because browsers and curl derive it from the URL that `microos console --api` prints. Browsers send
-those credentials only to the same port, whereas a cookie would be sent to every port on the host.
+because browsers and curl use it to send the credentials embedded in the URL that `microos console
+--api` prints. Browsers restrict those credentials to the URL's port, whereas a cookie would be sent
+to every port on the host.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         get_node: A function that returns the `microos.blocking` node.
 
     Raises:
-        UnauthorizedError: If the request has no valid token, or its source isn't allowed.
+        UnauthorizedError: If the request has no valid token, or comes from a source that isn't
+            allowed.
     """
     kind, token = _credentials_of(scope)
     is_account = kind == "bearer" and b"." in token
@@ -75,8 +77,9 @@ def check_scope(account_token: str, scope: str) -> None:
 def _check_origin(scope: Mapping[str, Any]) -> str:
     """Check a mutating request for CSRF, and return an error message or an empty string.
 
-    Browsers identify the requesting site in `Origin`. They only let other sites send
-    `X-Microos-Console` after a CORS preflight, which this server never approves.
+    Browsers identify the requesting site in the `Origin` header. A cross-origin request can't
+    include the `X-Microos-Console` header without passing a CORS preflight, which this server never
+    approves.
     """
     headers = dict(scope["headers"])
     origin = headers.get(b"origin")

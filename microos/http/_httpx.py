@@ -1,6 +1,7 @@
 """Service discovery and load balancing for httpx.
 
-`_attempts.py` implements the retry rules, and `_requests.py` is the equivalent for requests.
+`_attempts.py` implements the retry rules, and `_requests.py` is the equivalent adapter for the
+`requests` library.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
     """An httpx transport that resolves service names and balances requests across instances.
 
     Pass it to `httpx.Client` or `httpx.AsyncClient`, and use a service name as the host, as in
-    `http://billing/invoices`. Such requests carry the current trace context, and idempotent ones
-    are retried on another instance. Requests to other hosts are sent unchanged.
+    `http://billing/invoices`. Requests to a service carry the current trace context and, if they
+    are idempotent, are retried on another instance after a failure. Requests to other hosts are
+    sent unchanged.
 
-    Cancelling an async request cancels the underlying request without retrying it.
+    If an async request is cancelled, the attempt in progress is aborted and isn't retried.
 
     Args:
         node: The node, as returned by `open`.
@@ -40,7 +42,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         self._inner = inner
 
     def handle_request(self, request: Any) -> Any:
-        """Send a request and return its `httpx.Response`. `httpx.Client` calls this.
+        """Send a request and return its `httpx.Response`. Called by `httpx.Client`.
 
         Args:
             request: The `httpx.Request` to send.
@@ -62,7 +64,7 @@ class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):
         return response
 
     async def handle_async_request(self, request: Any) -> Any:
-        """Send a request and return its `httpx.Response`. `httpx.AsyncClient` calls this.
+        """Send a request and return its `httpx.Response`. Called by `httpx.AsyncClient`.
 
         Args:
             request: The `httpx.Request` to send.

@@ -13,7 +13,8 @@
 | `/.well-known/oauth-authorization-server` | server metadata, for discovery (RFC 8414) |
 | `/.well-known/openid-configuration` | the same document, for a server mounted below a path |
 
-Any node can continue a login that started on another node. The logic lives in `node.auth`.
+Any node can continue a login that started on another node. The underlying logic is implemented in
+`node.auth`.
 
     attack                                                  stopped by
     a crafted link redirects the code to another website    only registered redirect URIs are used
@@ -176,7 +177,8 @@ class AuthorizationServer:
     def _issuer(self, request: OAuthRequest) -> str:
         """Return the server's URL: `auth.issuer` if it is set, or else the URL the client used.
 
-        Clients reject metadata whose issuer is not the URL they fetched it from (RFC 8414, §3.3).
+        Clients reject the server metadata if its issuer doesn't match the URL that they requested
+        (RFC 8414, §3.3).
         """
         name: str = self._get_node().auth.issuer()
         return name if "://" in name else ENDPOINT.sub("", request.url)
@@ -257,7 +259,7 @@ class AuthorizationServer:
         }
 
     def _client(self, request: OAuthRequest, form: Mapping[str, str]) -> Account:
-        """Authenticate the client. Public clients have no secret and only send their ID."""
+        """Authenticate the client. Public clients have no secret, so they send only their ID."""
         auth = self._get_node().auth
         name, secret = _credentials(request, form)
         client = _account(auth, name)

@@ -1,7 +1,7 @@
 """Generates the OpenAPI document of the HTTP API from the declarations of the admin operations.
 
-The document also describes the running services: the request body of `POST /calls` has one schema
-for each of their endpoints, including the endpoint's parameter types.
+The document also describes the running services: for each service endpoint, `POST /calls` has a
+request body schema that includes the endpoint's parameter types.
 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """

@@ -6,8 +6,8 @@
 The digest covers all files, so a browser never mixes old and new files after an upgrade. All URLs
 are relative, because an application can mount the console under any path.
 
-The static files contain no cluster data, so they are served without authentication. The page asks
-for a token and sends it with each API request.
+The static files contain no cluster data, so they are served without authentication. The page
+prompts the user for a token, which it includes in each API request.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ POLICY = (
     "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'"
 )
-"""The Content-Security-Policy, which prevents stored values from running as scripts and other
-websites from framing the console. An import map has to be inline, so it is allowed by its hash."""
+"""The console's Content-Security-Policy header.
+
+The policy prevents stored values from being executed as scripts, and prevents other websites from
+framing the console. The import map has to be inline, so the policy allows it by hash.
+"""
 
 
 class Console:

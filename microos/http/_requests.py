@@ -1,6 +1,6 @@
-"""Service discovery and load balancing for requests.
+"""Service discovery and load balancing for the `requests` library.
 
-`_attempts.py` implements the retry rules, and `_httpx.py` is the equivalent for httpx.
+`_attempts.py` implements the retry rules, and `_httpx.py` is the equivalent transport for httpx.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ class RequestsAdapter(BaseAdapter):
     """A requests adapter that resolves service names and balances requests across instances.
 
     Mount it on a `requests.Session`, and use a service name as the host, as in
-    `http://billing/invoices`. Such requests carry the current trace context, and idempotent ones
-    are retried on another instance. Requests to other hosts are sent unchanged.
+    `http://billing/invoices`. Requests to a service carry the current trace context and, if they
+    are idempotent, are retried on another instance after a failure. Requests to other hosts are
+    sent unchanged.
 
     Args:
         node: The node, as returned by `open`.
@@ -42,7 +43,7 @@ class RequestsAdapter(BaseAdapter):
     def send(  # type: ignore[override]
         self, request: Any, **options: Any
     ) -> Any:
-        """Send a request and return its `requests.Response`. The session calls this.
+        """Send a request and return its `requests.Response`. Called by the session.
 
         Args:
             request: The `requests.PreparedRequest` to send.

@@ -32,8 +32,9 @@ HEADERS = {
 """Security headers for every API response, which prevent other websites from embedding it."""
 
 REQUEST_ERRORS = (errors.MicroosError, RuntimeError, ValueError)
-"""The exceptions that are converted to error responses. `RuntimeError` means that no node is open,
-and `ValueError` means that an argument is invalid.
+"""The exceptions that are converted to error responses.
+
+`RuntimeError` means that no node is open, and `ValueError` means that an argument is invalid.
 """
 
 ErrorKind = Literal["unavailable", "uncertain", "rejected", "remote"]
@@ -53,7 +54,7 @@ KINDS: tuple[tuple[type[Exception], ErrorKind, int], ...] = (
     (errors.MicroosError, "uncertain", 500),
     (Exception, "unavailable", 503),
 )
-"""The kind and status of each error class. The first match applies."""
+"""The error kind and HTTP status code for each exception class. The first match wins."""
 
 STATUSES = {
     "unauthenticated": 401,

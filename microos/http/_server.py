@@ -30,7 +30,8 @@ DESCRIPTOR_DIVISOR = 4
 class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
     """An HTTP connection that prevents clients from exhausting the node's file descriptors.
 
-    On its own, uvicorn accepts any number of connections and waits forever for a request.
+    By default, uvicorn accepts an unlimited number of connections and waits indefinitely for a
+    request to arrive.
     """
 
     _timer: asyncio.TimerHandle | None = None

@@ -1,8 +1,8 @@
 """A log file that rotates by size and age, and has a single writer process.
 
-`logging.handlers` takes care of renaming the backups and of reopening a file that logrotate has
-moved. That module doesn't support multiple writers, so the first process locks the file, and any
-other process writes to a separate file with its process ID in the name.
+`logging.handlers` renames the backups, and reopens the file after logrotate has moved it. That
+module doesn't support multiple writers, so the first process locks the file, and every other
+process writes to a separate file whose name includes the process ID.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ WATCH_INTERVAL = 1.0
 class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
     """A rotating log file that accepts preformatted lines and is opened lazily.
 
-    It provides `write` instead of `emit`, which would format each record twice, swallow errors, and
-    leave half a line behind when the disk fills up.
+    Use `write` instead of `emit`, because `emit` formats each record twice, swallows errors, and
+    leaves a partial line in the file when the disk fills up.
     """
 
     stream: Any
@@ -76,7 +76,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
                     file.unlink()
 
     def open(self) -> None:
-        """Open the file if it is closed. Raises `OSError` if that fails."""
+        """Open the file if it isn't already open, raising `OSError` on failure."""
         self.stream = self.stream or self._open()
 
     def write(self, data: bytes) -> None:

@@ -54,7 +54,7 @@ STANDARD_ATTRIBUTES = {
     SPAN,
     IDENTITY,
 }
-"""The standard record attributes. Any others were passed in `extra`."""
+"""The standard attributes of a log record. Any other attribute was passed in `extra`."""
 
 
 def add_ids(record: logging.LogRecord) -> None:

@@ -1,7 +1,7 @@
 """Temporary, cluster-wide overrides of logger levels.
 
-The overrides are stored in the replicated config store, so nodes that start later pick them up as
-well.
+The overrides are stored in the replicated config store, so they also apply to nodes that start
+later.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _apply(levels: Mapping[str, str]) -> None:
 
 
 def _rules_of(value: Any) -> Rules:
-    """Parse the overrides document. Users can edit it directly, so ignore invalid content."""
+    """Parse the overrides document, ignoring invalid entries because users can edit it directly."""
     try:
         rules = msgspec.convert(value or {}, dict[str, LevelRule])
     except msgspec.ValidationError:

@@ -8,8 +8,8 @@
 
 Each message is an ordinary `logging` record, so handlers, levels and filters work as usual.
 
-Every call site is rate-limited by a token bucket. After messages have been dropped, the next one
-from that call site reports how many, as in `suppressed=4200`.
+Every call site is rate-limited by a token bucket. If messages are dropped, the next message from
+the same call site reports the number dropped, as in `suppressed=4200`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ EXIT_TIMEOUT = 3.0
 _context: ContextVar[tuple[dict[str, Any], ...]] = ContextVar("microos_log_fields", default=())
 """The fields of the enclosing `context` blocks, outermost first.
 
-Each block clears its own dictionary when it exits.
+Each block's dictionary is cleared when the block exits.
 """
 
 
@@ -281,8 +281,8 @@ class Logger:
         """Log a message at level `critical`, flush the log, and terminate the process.
 
         This works from any thread or task because it exits with `os._exit`. As a result, `finally`
-        clauses and `atexit` handlers don't run, and other nodes treat the exit as a crash. Flushing
-        is limited to three seconds. To log a message without exiting, use `critical`.
+        clauses and `atexit` handlers don't run, and other nodes treat the exit as a crash. The
+        flush times out after three seconds. To log a message without exiting, use `critical`.
 
         Args:
             text: The message, optionally with `%` placeholders.
@@ -353,12 +353,12 @@ def get(name: str) -> Logger:
 def context(**fields: Any) -> Iterator[None]:
     """Return a context manager that adds fields to every message logged inside its block.
 
-    Tasks started in the block inherit the fields, but only until the block exits. This prevents
-    fields from leaking between requests, because ASGI servers can start a connection's next request
-    in a copy of the previous request's context.
+    Tasks started in the block inherit the fields, but only until the block exits. Otherwise, fields
+    could leak between requests, because an ASGI server can start a connection's next request in a
+    copy of the previous request's context.
 
     Args:
-        fields: The fields to add. They override those of enclosing blocks.
+        fields: The fields to add. They override any fields set by enclosing blocks.
 
     Example:
         >>> logger = microos.log.get("shop")

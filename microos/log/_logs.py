@@ -73,10 +73,10 @@ class Logs(Handle):
     ) -> LogQueryResult:
         """Return the most recent log lines from all nodes, sorted by time.
 
-        Each process buffers its last 1,000 lines in memory. The buffer holds everything that the
-        process logs if it has called `microos.log.setup()`, and only the node's own events
-        otherwise. A line must match all filters, and an empty string disables a filter. Cancelling
-        a read has no side effects.
+        Each process buffers its last 1,000 lines in memory. If the process has called
+        `microos.log.setup()`, the buffer captures all log records; otherwise, it captures only the
+        node's diagnostic events. A line must match all filters, and an empty string disables a
+        filter. Cancelling a read has no side effects.
 
         Args:
             service: Only query the nodes that host this service.
@@ -84,8 +84,8 @@ class Logs(Handle):
             level: The minimum level. Defaults to `info`.
             text: Only return lines whose message, fields or traceback contain this substring.
             trace: Only return lines that were logged within a trace whose ID has this prefix.
-            after: A cursor for following the log. It maps node names to the `time` of the last line
-                that you have seen from each, and only later lines are returned.
+            after: A cursor for following the log. It maps each node name to the `time` of the last
+                line received from that node. Only newer lines are returned.
             limit: The maximum number of lines, from 1 to 1,000. Defaults to 100.
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
@@ -124,8 +124,8 @@ class Logs(Handle):
         Args:
             logger: The logger name, such as `shop.orders`. Child loggers inherit the level.
             level: A level name such as `debug`, or an empty string to remove the override.
-            seconds: How long the override lasts before the logger reverts to its own level. By
-                default, it never expires.
+            seconds: How long the override lasts before the logger reverts to its configured level.
+                By default, the override never expires.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:

@@ -4,8 +4,9 @@
     record ─▶ handler ─┼─▶ sender ─▶ file
                        └─▶ sender ─▶ in-memory buffer for `node.logs`
 
-Each output has its own `BackgroundSender`. If an output hangs or its disk is full, only that output
-drops lines, and it logs the number of dropped lines once it recovers.
+Each output has its own `BackgroundSender`. If an output hangs or runs out of disk space, it drops
+lines without affecting the other outputs. The number of dropped lines is logged once the output
+recovers.
 
 Logging can't deadlock in a signal handler or a forked child, because the queues need no locks and
 the outputs bypass Python's buffered I/O.
@@ -66,7 +67,8 @@ class StandardStream:
     def write(self, data: bytes) -> None:
         """Write all of `data`, or raise `OSError`.
 
-        If the previous write was incomplete, a newline is written first to terminate its line.
+        If the previous write was incomplete, a newline is written first to terminate the partial
+        line.
         """
         if self._is_torn:
             data = b"\n" + data
@@ -160,7 +162,10 @@ class BackgroundHandler(logging.Handler):
         return True
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a record. Critical records get extra queue space, so `fatal` messages survive."""
+        """Queue a record for output.
+
+        Extra queue space is reserved for critical records, so that `fatal` messages aren't dropped.
+        """
         record = snapshot_record(record)
         add_ids(record)
         is_urgent = record.levelno >= logging.CRITICAL
@@ -171,14 +176,14 @@ class BackgroundHandler(logging.Handler):
                 sender.put(record, is_urgent)
 
     def flush(self) -> None:
-        """Wait for the queued lines to be written. `logging.shutdown` calls this."""
+        """Wait for the queued lines to be written. Called by `logging.shutdown`."""
         drain(self._senders)
 
     def stop(self) -> None:
         """Write the queued lines, stop the threads, and close the outputs.
 
-        This is deliberately not named `close`, because `logging.config.dictConfig`, which uvicorn
-        and Django call, closes every handler without removing it.
+        This method is deliberately not named `close`. uvicorn and Django call
+        `logging.config.dictConfig`, which closes all existing handlers but leaves them installed.
         """
         flush(self._senders)
         for output in self.outputs:
@@ -212,9 +217,9 @@ def setup(
 ) -> None:
     """Configure logging for the process, covering both `logging` and `microos.log`.
 
-    Call this once, at startup. It replaces the handlers from an earlier `setup` or
-    `logging.basicConfig`, as well as those of uvicorn and gunicorn. Output is written from
-    background threads, so logging never blocks.
+    Call this once, at startup. It replaces any handlers installed by uvicorn, gunicorn, or an
+    earlier call to `setup` or `logging.basicConfig`. Output is written from background threads, so
+    logging never blocks.
 
     Args:
         level: The root logger's level, as a number or as `debug`, `info`, `warning` or `error`.
@@ -228,10 +233,10 @@ def setup(
         size_max: The size in bytes at which the file is rotated. Seven backups are kept. Defaults
             to 100 MB.
         age_max: The age in seconds at which the file is rotated. Defaults to one day.
-        rate_max: The rate limit for each call site of a `microos.log` logger, in messages per
-            second, after a burst of 200. Excess messages are dropped, and the next message from
-            that call site reports the number of dropped messages. Defaults to 100; `math.inf`
-            disables the limit.
+        rate_max: The per-call-site rate limit for `microos.log` loggers, in messages per second,
+            with a burst size of 200. Excess messages are dropped, and the next message from that
+            call site reports the number of dropped messages. Defaults to 100; `math.inf` disables
+            the limit.
 
     Raises:
         ValueError: If `level` is unknown or `rate_max` is not positive.

@@ -70,7 +70,7 @@ class LogQuery(msgspec.Struct, frozen=True, array_like=True):
     text: str = ""
     """A substring that lines must contain."""
     limit: Annotated[int, msgspec.Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100
-    """The maximum number of lines. The newest ones are returned."""
+    """The maximum number of lines to return. If more lines match, the newest are returned."""
     trace: str = ""
     """The ID of the trace that lines must belong to, or a prefix of it."""
 
@@ -85,7 +85,7 @@ class RecentLines:
         """(level number, line) pairs. Small records are converted to `LogLine` lazily, on read."""
 
     def add(self, record: logging.LogRecord) -> None:
-        """Buffer a record. Its values must not be mutated afterwards."""
+        """Add a record to the buffer. The record's values must not be mutated afterward."""
         self._lines.append((record.levelno, record if _is_small(record) else line_of(record)))
 
     def read(self, query: LogQuery, node: str) -> list[LogLine]:
@@ -150,7 +150,8 @@ def take_newest(lines: Iterable[LogLine], limit: int) -> list[LogLine]:
 def line_of(record: logging.LogRecord) -> LogLine:
     """Convert a record to a `LogLine`.
 
-    Only the formatted traceback is kept, because the exception would keep its stack frames alive.
+    Only the formatted traceback is kept, because holding a reference to the exception would keep
+    its stack frames alive.
     """
     event = message_of(record)
     fields: dict[str, Any] = {}
@@ -195,4 +196,7 @@ def _truncate_value(value: Any) -> Any:
 
 
 recent = RecentLines()
-"""The process-wide buffer. It holds diagnostic events and, after `setup`, all other records."""
+"""The process-wide buffer of recent log lines.
+
+It always captures diagnostic events, and captures all other records once `setup` has been called.
+"""

@@ -5,9 +5,9 @@
     orders = metrics.Counter("orders", "Orders placed.", ["shop"])
     orders.labels("berlin").inc()
 
-Metrics work without a node. `registry.collect()` returns them along with the process metrics and
-those of the open node. `StatsdExporter` pushes them to a StatsD daemon, and `OtlpExporter` to an
-OpenTelemetry collector.
+Metrics don't require a node. `registry.collect()` returns your application's metrics, the process
+metrics and, if a node is open, the node's built-in metrics. Use `StatsdExporter` to push metrics to
+a StatsD daemon, or `OtlpExporter` to push them to an OpenTelemetry collector.
 """
 
 from typing import TYPE_CHECKING

@@ -3,8 +3,9 @@
     every 10 s   durations, CPU time ─▶ a 10 s point
     later        3 points of 10 s ─▶ 30 s, 4 of these ─▶ 2 min, 6 ─▶ 12 min, 4 ─▶ 48 min
 
-Each node keeps the last 30 points at each resolution in memory, so its history is lost on restart.
-The history uses less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle node.
+Each node keeps the last 30 data points at each resolution. The history is held in memory, so it is
+lost on restart. It uses less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle
+node.
 """
 
 from __future__ import annotations
@@ -40,10 +41,13 @@ HISTORY = "microos.history"
 """The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
 
 NAMES_MAX = 200
-"""The maximum number of endpoints to track individually. Calls to any others are aggregated."""
+"""The maximum number of endpoints to track individually.
+
+Calls to any additional endpoints are aggregated into a single entry.
+"""
 
 KINDS = ("rpc", "handler", "kv", "commit")
-"""The operation kinds to sample. Each has a histogram named `microos_KIND_duration_seconds`."""
+"""The kinds of operation to sample, each from its `microos_KIND_duration_seconds` histogram."""
 
 LENGTHS = tuple(period // POINTS for period in PERIODS)
 """The interval that one data point covers at each resolution, in seconds.
@@ -122,7 +126,7 @@ def _start_of(time: float, length: int) -> int:
 class History(Handle):
     """The cluster's call statistics over the last 24 hours, available as `node.history`.
 
-    This is the data behind `microos top` and the web console's charts.
+    These statistics are the data source for `microos top` and the web console's charts.
 
     Example:
         >>> reports = await node.history.read(period=3600)

@@ -1,7 +1,7 @@
 """Implements `node.metrics`: this node's metrics, and their aggregation across the cluster.
 
-Cluster-wide counters stay monotonic across restarts, because nodes remember the final values of
-processes that have exited. Those values are piggybacked on every metrics query and response, so
+Cluster-wide counters stay monotonic across restarts, because nodes retain the final counter values
+of processes that have exited. Those values are piggybacked on every metrics query and response, so
 they survive the loss of any single node.
 """
 
@@ -71,10 +71,11 @@ class ClusterMetric(msgspec.Struct, frozen=True):
     value: float
     """The sum of a counter or gauge, or the number of observations in a histogram."""
     distribution: Distribution
-    """The merged distribution of a histogram. It is empty for other metric types."""
+    """The histogram's distribution, merged across nodes. Empty for other metric types."""
     missing: tuple[str, ...]
-    """The names of the nodes that didn't respond in time. Their last known counter values are
-    included, but their gauges and histograms are not.
+    """The names of the nodes that didn't respond in time.
+
+    Their last known counter values are included, but their gauges and histograms are not.
     """
 
     def quantile(self, fraction: float) -> float:
@@ -169,14 +170,16 @@ class Metrics(Handle):
     def collect(self) -> list[MetricFamily]:
         """Return a snapshot of this node's built-in metrics.
 
-        For all metrics of the process, including your own, use `microos.metrics.registry`.
+        To collect every metric in the process, including application metrics, use
+        `microos.metrics.registry`.
         """
         return self._registry.collect()
 
     async def cluster(self, name: str, *, timeout: float = 1.0, **labels: str) -> ClusterMetric:
         """Query all nodes for a metric and return the aggregate.
 
-        If a process runs several nodes, its application metrics are counted once per node.
+        If several nodes run in one process, that process's application metrics are counted once per
+        node.
 
         Args:
             name: The metric name, with or without the `_total` suffix.
@@ -185,8 +188,8 @@ class Metrics(Handle):
             labels: Only include the series that have these label values.
 
         Raises:
-            ValueError: If no responding node has the metric, nodes disagree about its type, or the
-                metric lacks one of the given labels.
+            ValueError: If no node reports the metric, if nodes report conflicting types for it, or
+                if it lacks one of the given labels.
         """
         name = name.removesuffix("_total")
         families, missing = await self._exchange(name, timeout)
@@ -249,10 +252,11 @@ class Metrics(Handle):
     async def _exchange(
         self, name: str, timeout: float
     ) -> tuple[list[MetricFamily], tuple[str, ...]]:
-        """Exchange reports about a metric with all nodes.
+        """Exchange a metric's values with all nodes.
 
         Returns:
-            Each node's own values, and the names of the nodes that didn't respond.
+            The values that each node recorded itself, and the names of the nodes that didn't
+            respond.
         """
         request = encode_in_order(self._report(name))
         responses, missing = await call_all(self._kernel, METRICS, request, MetricReport, timeout)

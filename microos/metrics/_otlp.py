@@ -1,7 +1,7 @@
 """Exports metrics to an OpenTelemetry collector, using the official OTLP exporter.
 
-All values use cumulative temporality. Our histograms have the same buckets as OpenTelemetry's
-exponential histograms, so the conversion is lossless.
+All values use cumulative temporality. microos histograms use the same bucket boundaries as
+OpenTelemetry's exponential histograms, so the conversion is lossless.
 
 Source: https://opentelemetry.io/docs/specs/otel/metrics/data-model
 """
@@ -53,9 +53,9 @@ class OtlpExporter(PeriodicExporter):
 
     Args:
         endpoint: The collector's base URL. Defaults to `OTEL_EXPORTER_OTLP_ENDPOINT`, or to
-            `http://localhost:4318` if that isn't set.
+            `http://localhost:4318` if that variable isn't set.
         interval: Seconds between exports. Defaults to 60.
-        registry: The registry to export. Defaults to the process-wide one.
+        registry: The registry to export. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If `endpoint` is not an HTTP or HTTPS URL.

@@ -29,7 +29,7 @@ class PeriodicExporter:
         raise NotImplementedError
 
     def _skip(self, families: list[MetricFamily]) -> None:
-        """Exclude values recorded before a fork from the child's exports. The parent sends them."""
+        """In a forked child, skip the values recorded before the fork, which the parent exports."""
         raise NotImplementedError
 
     def __enter__(self) -> Self:

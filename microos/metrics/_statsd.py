@@ -6,7 +6,7 @@
 
 Counters are sent as deltas since the previous export to the same daemon. A histogram is sent as one
 line per non-empty bucket, with the bucket's count encoded in the sample rate. The transport is UDP,
-so packet loss goes unnoticed.
+so lost packets aren't detected or retransmitted.
 
 Sources: https://github.com/statsd/statsd/blob/master/docs/metric_types.md, the DogStatsD protocol,
 and Telegraf's statsd input.
@@ -136,7 +136,10 @@ class StatsdEncoder:
 
 
 def packets(lines: Iterable[str]) -> Iterator[bytes]:
-    """Pack lines into datagrams of at most `PACKET_MAX` bytes. A longer line is sent on its own."""
+    """Pack lines into datagrams of at most `PACKET_MAX` bytes.
+
+    A line that exceeds the limit is sent in a datagram of its own.
+    """
     packet = b""
     for line in lines:
         data = line.encode()
@@ -149,7 +152,7 @@ def packets(lines: Iterable[str]) -> Iterator[bytes]:
 
 
 def _format_number(value: float, digits: int = 0) -> str:
-    """Format a number without an exponent, which some daemons can't parse.
+    """Format a number in fixed-point notation, because some daemons can't parse exponents.
 
     Args:
         digits: The number of significant digits to round to, or 0 for no rounding.
@@ -165,15 +168,16 @@ _encoders: dict[tuple[Registry, str, str, str], StatsdEncoder] = {}
 class StatsdExporter(PeriodicExporter):
     """A context manager that pushes metrics to a StatsD daemon over UDP.
 
-    A background thread exports all metrics periodically, and once more when the block exits. A
-    later exporter for the same daemon resumes where this one stopped, so nothing is counted twice.
+    A background thread exports all metrics periodically, and once more when the block exits. If you
+    later create another exporter for the same daemon, it resumes where this one stopped, so no
+    value is counted twice.
 
     Args:
         address: The daemon's `HOST:PORT`. The host name is resolved again for each export.
         dialect: `statsd` (the default), `dogstatsd` or `telegraf`.
-        prefix: A prefix for all metric names, joined to them with a dot. Empty by default.
+        prefix: A prefix to add to every metric name, followed by a dot. Empty by default.
         interval: Seconds between exports. Defaults to 5.
-        registry: The registry to export. Defaults to the process-wide one.
+        registry: The registry to export. Defaults to the process-wide registry.
 
     Raises:
         ValueError: If `dialect` is unknown or `address` is malformed.

@@ -3,8 +3,8 @@
     Report from each node ─▶ ClusterTraffic ─▶ CallSeries per service, endpoint or pair of them
       30 points                                  30 points, with rate, errors and quantiles
 
-Nodes send their data points without decoding them. The CLI and the HTTP application decode and
-aggregate them in their own thread, which keeps that work off the node's event loop.
+Nodes send their data points in encoded form. The CLI and the HTTP application decode and aggregate
+the points outside the node's thread, so that this work doesn't block the node's event loop.
 """
 
 from __future__ import annotations
@@ -167,8 +167,8 @@ class ClusterTraffic:
     """The calls that all nodes made and handled during one period.
 
     Args:
-        is_live: If true, cover only the last 10 to 20 seconds, up to the present. Otherwise, the
-            newest point is included once it is 10 seconds old.
+        is_live: If true, include only the most recent 10 to 20 seconds. Otherwise, cover the whole
+            period, omitting the current interval until it has been open for 10 seconds.
 
     Raises:
         RemoteProtocolError: If a report can't be decoded.
@@ -196,8 +196,8 @@ class ClusterTraffic:
 
         Args:
             key: A function that takes a node name, a call kind and a call name (see
-                `HistoryPoint.calls`) and returns the group key. Calls for which it returns None are
-                skipped.
+                `HistoryPoint.calls`) and returns the group key. If the function returns None, the
+                call is skipped.
         """
         found: dict[K, CallSeries] = {}
         for node, position, kind, name, calls in self._all():

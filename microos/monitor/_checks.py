@@ -156,7 +156,10 @@ class _RunningCheck:
         self.result = CheckResult(check.service, check.name, node)
 
     async def repeat(self) -> None:
-        """Run the check until cancelled. The interval is measured from the start of each run."""
+        """Run the check periodically until cancelled.
+
+        The interval is measured from the start of one run to the start of the next.
+        """
         while True:
             started = self._clock.now()
             await self._run_once()

@@ -1,8 +1,7 @@
 """Implements `node.monitor`: the health of services and nodes, and their resource usage.
 
 Service and node health is disseminated by gossip, so it can be read locally. Check results and
-statistics are stored only on the node that produced them, so reading them requires a query to every
-node.
+statistics aren't replicated, so reading them requires querying every node.
 """
 
 from __future__ import annotations
@@ -141,7 +140,7 @@ class HandlerUsage(msgspec.Struct, frozen=True):
 
 
 class ResourceUsage(msgspec.Struct, frozen=True):
-    """The resource usage of a node's process. Values that the platform doesn't provide are 0.
+    """The resource usage of a node's process. Values unavailable on the platform are set to 0.
 
     Example:
         >>> (usage,) = (await node.monitor.statistics()).nodes
@@ -296,7 +295,7 @@ class Monitor(Handle):
         """Return the latest health check results from all nodes.
 
         Args:
-            service: Only return the checks of this service. By default, all are returned.
+            service: Only return this service's checks. By default, all checks are returned.
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
 
@@ -401,9 +400,9 @@ class Monitor(Handle):
     def _unheard(self) -> tuple[str, ...]:
         """Return the names of the members whose link to this node is broken in either direction.
 
-        A successful probe requires both directions to work. Each member probes the next peer in
-        round-robin order every third probe period, which bounds how long a healthy link can be
-        silent.
+        A probe succeeds only if the link works in both directions. In every third probe period,
+        each member probes its next peer in round-robin order, so there is an upper bound on the
+        time between successful probes on a healthy link.
         """
         kernel = self._kernel
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()

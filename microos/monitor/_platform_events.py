@@ -13,15 +13,15 @@
 
 `node` and `by` are node names.
 
-Each node publishes the events about itself: joining, becoming the leader, and changes to its
-services and circuit breakers. All nodes observe the remaining events, but only the leader publishes
-them:
+A node publishes its own event when it joins, when it becomes the leader, and when one of its
+services or circuit breakers changes state. All other events are observed by every node but
+published only by the leader:
 
     event ─▶ each node's queue ─▶ on the leader: published
                                ─▶ on the others: discarded after a minute
 
-A new leader therefore republishes the events of the last minute. That is harmless because their IDs
-are the same on all nodes, and the event log deduplicates events by ID.
+A new leader therefore republishes the events from the last minute. This is harmless, because every
+node assigns the same ID to a given event and the event log deduplicates events by ID.
 """
 
 from __future__ import annotations
@@ -51,22 +51,23 @@ START_DELAY = 1.0
 """Seconds to delay publishing after the node joins, so that it doesn't compete with startup."""
 
 BATCH_WINDOW = 0.1
-"""Events that occur within this many seconds are batched. Otherwise, every config change would cost
-a second write to the Raft log.
+"""Seconds to collect events before publishing them as a batch.
+
+Without batching, every config change would require an additional write to the Raft log.
 """
 
 BATCH_SIZE = 50
 """The maximum number of events per batch.
 
 An application may change the config thousands of times per second, and this limit prevents the
-resulting events from slowing those writes down.
+resulting events from slowing down the config writes.
 """
 
 QUEUE_TTL = 60.0
 """Seconds that an event may stay queued before it is discarded."""
 
 QUEUE_MAX = 1000
-"""The capacity of the queue. When it is full, the oldest event is dropped."""
+"""The maximum number of queued events. When the queue is full, the oldest event is dropped."""
 
 
 class _PlatformEvent(msgspec.Struct, frozen=True):
@@ -115,8 +116,8 @@ class PlatformEvents:
         """Queue an event for publishing.
 
         Args:
-            id: A deterministic event ID that is identical on all nodes, or an empty string if only
-                this node publishes the event.
+            id: A deterministic event ID that is identical on all nodes, or an empty string if no
+                other node publishes the event.
         """
         if len(self._queue) >= QUEUE_MAX:
             self._queue.popleft()

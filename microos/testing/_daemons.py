@@ -53,7 +53,8 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
     """Poll a condition until it is truthy, and return its value.
 
     Args:
-        condition: A function without arguments. If it raises `MicroosError`, polling continues.
+        condition: A function that takes no arguments. If it raises `MicroosError`, polling
+            continues.
         what: A description of the condition, for the failure message.
         timeout: Seconds to keep polling. Defaults to 30.
 
@@ -76,7 +77,7 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
 
 
 _PORTS = random.SystemRandom().sample(range(15_000, 30_000), 15_000)
-"""Candidate ports in random order. A test process uses each one at most once."""
+"""Candidate ports in random order. Each port is used at most once per test process."""
 
 
 def free_port() -> int:
@@ -138,7 +139,7 @@ class Process:
         """Start the process, reusing its data directory if it has run before.
 
         Args:
-            arguments: Extra command-line arguments for this start only.
+            arguments: Extra command-line arguments, which aren't reused for later restarts.
         """
         assert not self.is_running, f"{self.name} is already running"
         options = ["--name", self.name, "--bind", self.address, *self._arguments]
@@ -275,7 +276,8 @@ class Process:
         Args:
             path: The document name, optionally followed by a dotted path within it.
             value: The new value.
-            if_version: Only write if the document has this version. By default, always write.
+            if_version: Write only if the document is at this version. By default, the write is
+                unconditional.
             timeout: Seconds to wait for the response. Defaults to 5.
 
         Raises:
@@ -306,7 +308,8 @@ class Processes:
     """A cluster of `microos-node` processes.
 
     Use it as a context manager. On exit it kills the processes and, if the block raised an
-    exception, prints the last lines of their logs. `processes` is a shortcut that also starts them.
+    exception, prints the last lines of their logs. The `processes` function is a shortcut that also
+    starts the nodes.
 
     Args:
         folder: An existing directory for the data directories and log files.
@@ -362,9 +365,8 @@ class Processes:
         Args:
             count: The number of nodes, at most 26.
             more: Extra command-line options for every node.
-            seeds: The number of nodes, starting with the first, that act as seeds. The other nodes
-                can only become voters after the cluster has been stable for 10 seconds. Defaults to
-                5.
+            seeds: The number of seed nodes, counting from the first node. The other nodes can't
+                become voters until the cluster has been stable for 10 seconds. Defaults to 5.
             services: If true, each node announces a service named `from-<name>`. Defaults to false.
         """
         ports = [free_port() for _ in range(count)]
@@ -399,7 +401,7 @@ class Processes:
         Args:
             count: The number of nodes, at most 26.
             more: Extra command-line options for every node.
-            seeds: The number of nodes, starting with the first, that act as seeds. Defaults to 5.
+            seeds: The number of seed nodes, counting from the first node. Defaults to 5.
             services: If true, each node announces a service named `from-<name>`. Defaults to false.
 
         Raises:
@@ -414,8 +416,8 @@ class Processes:
         """Wait until all running nodes are ready and agree on the members, voters and leader.
 
         Args:
-            voters: The number of voters to expect. Defaults to 1, 3 or 5, whichever is the largest
-                that the running nodes can provide.
+            voters: The number of voters to expect. Defaults to the largest of 1, 3 and 5 that
+                doesn't exceed the number of running nodes.
 
         Raises:
             AssertionError: If the cluster doesn't form in time.
@@ -466,8 +468,8 @@ class Processes:
 def processes(size: int, *options: str) -> Iterator[Processes]:
     """Return a context manager that runs a cluster of `microos-node` processes on loopback.
 
-    Entering it waits until the cluster has formed and returns its `Processes`. On exit, the
-    processes are killed and their data is deleted.
+    On entry, the context manager waits for the cluster to form and returns a `Processes` object. On
+    exit, the processes are killed and their data is deleted.
 
     Args:
         size: The number of nodes, at most 26.

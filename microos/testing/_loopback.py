@@ -16,15 +16,16 @@ from microos.testing._daemons import TIMEOUT, eventually
 class nodes:
     """A context manager that runs a cluster inside this process, with one thread per node.
 
-    `with` returns a list of `microos.blocking` nodes, and `async with` a list of `microos.aio`
-    nodes, once all of them are ready and have discovered each other. The nodes are named `n0`, `n1`
-    and so on. They support durable buckets even though they have no data directory.
+    Entering the block waits until all nodes are ready and have discovered each other. `with`
+    returns a list of `microos.blocking` nodes, and `async with` returns a list of `microos.aio`
+    nodes. The nodes are named `n0`, `n1` and so on. They support durable buckets even though they
+    have no data directory.
 
     Args:
         size: The number of nodes.
         services: The services that every node hosts.
-        settings: The settings for every node, apart from its name and address. Defaults to
-            `Settings.local()`.
+        settings: The settings for every node. Names and addresses are assigned automatically.
+            Defaults to `Settings.local()`.
 
     Example:
         >>> shop = microos.Service("shop")

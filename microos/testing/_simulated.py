@@ -21,9 +21,9 @@ def cluster(
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Return a decorator that runs an async test function against a simulated cluster.
 
-    The function is called with a `Cluster` once all nodes are ready. Any further parameters, such
-    as pytest fixtures, are passed through. The decorated function is synchronous, so it needs no
-    async test plugin.
+    The test function is called with a `Cluster` once all nodes are ready. Any further parameters,
+    such as pytest fixtures, are passed through. The decorated function is synchronous, so it needs
+    no async test plugin.
 
     Time is virtual, including for `trio.sleep`: simulating three nodes for a minute takes about a
     second. Runs are deterministic, so the same seed reproduces every delay.
@@ -36,8 +36,8 @@ def cluster(
         timeout: Seconds of virtual time after which the test fails. Defaults to 600.
 
     Raises:
-        TypeError: If a service has `def` functions, because they would run in threads, outside of
-            virtual time.
+        TypeError: If a service has synchronous (`def`) handlers. These would run in threads, which
+            don't follow virtual time.
 
     Example:
         >>> @microos.testing.cluster(3, seed=7)

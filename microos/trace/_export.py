@@ -1,7 +1,7 @@
 """Exports stored traces to a Zipkin server or an OpenTelemetry collector.
 
-A background thread sends them, so a slow or unreachable server doesn't delay the node. The thread
-retries failed exports, and spans that don't fit into its queue are dropped.
+Traces are sent from a background thread, so a slow or unreachable server doesn't block the node.
+Failed exports are retried. If the export queue is full, new spans are dropped.
 
 Source: the JSON format of Zipkin's API v2.
 """
@@ -75,7 +75,7 @@ def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
 
 
 class ExportFailed(msgspec.Struct, frozen=True):
-    """A trace export failed. It is retried up to `ATTEMPTS_MAX` times and then dropped."""
+    """A trace export failed. The spans are dropped after `ATTEMPTS_MAX` attempts."""
 
     _logged_as = ("warning", "export_failed")
 

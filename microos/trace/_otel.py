@@ -1,8 +1,8 @@
 """The OpenTelemetry integration for traces, which requires the `otel` extra.
 
-After `microos.trace.bridge_opentelemetry()`, spans from OpenTelemetry instrumentation in this
-process, such as that for FastAPI or SQLAlchemy, join the same traces as microos's own spans and
-appear in `microos trace`.
+Once you call `microos.trace.bridge_opentelemetry()`, spans created by this process's OpenTelemetry
+instrumentation (for FastAPI or SQLAlchemy, for example) are recorded in the same traces as microos
+spans, and appear in `microos trace`.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ KINDS = {
 def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
     """Combine OpenTelemetry spans and microos spans into the same traces.
 
-    Call this once, at startup. It requires the `otel` extra.
+    Call this function once, at startup. It requires the `otel` extra.
 
     Args:
-        provider: The OpenTelemetry SDK's `TracerProvider`. Defaults to the global one.
+        provider: The OpenTelemetry SDK's `TracerProvider`. Defaults to the global provider.
 
     Raises:
-        TypeError: If no provider is given and the application hasn't set a global one.
+        TypeError: If no provider is given and the application hasn't configured a global provider.
     """
     chosen = provider or trace.get_tracer_provider()
     if not isinstance(chosen, TracerProvider):

@@ -3,8 +3,9 @@
     spans in memory ── retained trace IDs ─▶ first replica owner ── queries all nodes ─▶ KV store
 
 Every node buffers its most recent spans in memory, so `read` can find any recent trace. Failed,
-slow and sampled traces are also stored for an hour. Only the first replica owner of the trace's key
-collects its spans, so that each trace is stored and exported once.
+slow and sampled traces are also kept in the KV store for an hour. A trace's spans are collected by
+a single node, the first replica owner of the trace's key, so that the trace isn't stored or
+exported twice.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     """The root span's error, if any. A request can succeed even though a child span failed."""
     services: tuple[str, ...] = ()
-    """The services involved. For a trace that is only in memory, at most two are listed."""
+    """The services involved in the trace. At most two are listed unless the trace is stored."""
     spans: int = 0
     """The number of spans, or 0 if the trace isn't stored."""
 
@@ -245,7 +246,7 @@ class Traces(Handle):
     async def read(self, id: str, *, timeout: float = 1.0) -> Trace:
         """Return all spans of a trace, from the nodes' memory and from the KV store.
 
-        An unknown or expired ID yields a trace without spans.
+        If the ID is unknown or the trace has expired, the returned trace has no spans.
 
         Args:
             id: The trace ID, 32 lowercase hex digits, as found in log lines and search results.
@@ -280,12 +281,12 @@ class Traces(Handle):
 
         Args:
             service: Only return traces that involve this service.
-            text: Only return traces whose root span's name contains this substring.
+            text: Only return traces whose root span name contains this substring.
             failed: If true, only return traces whose root span has an error.
             slower: Only return traces that took at least this many seconds.
             since: Only return traces that started at or after this Unix time.
             until: Only return traces that started at or before this Unix time. To page through
-                older results, pass the `time` of the last trace.
+                older results, pass the `time` of the last trace on the current page.
             limit: The maximum number of traces, from 1 to 200. Defaults to 10.
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
@@ -310,7 +311,8 @@ class Traces(Handle):
     async def delete(self, id: str, *, timeout: float = 5.0) -> None:
         """Delete a trace from the KV store and from the memory of every node.
 
-        A cancelled call may leave part of the trace behind. It is safe to retry.
+        If the call is cancelled, the trace may be only partially deleted. The call is safe to
+        retry.
 
         Args:
             id: The trace ID, 32 lowercase hex digits.
@@ -392,7 +394,7 @@ class Traces(Handle):
                 self._kernel.telemetry.internal_error("traces", error)
 
     def _owners_of(self, trace: str) -> list[NodeId]:
-        """Return a trace's live replica owners. The first one is responsible for storing it."""
+        """Return a trace's live replica owners, the first of which stores the trace."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node_id for owner in row if owner.node_id in alive]
@@ -518,7 +520,7 @@ def _summary(first: Span, stored: Sequence[Span] = ()) -> TraceSummary:
 
     Args:
         first: The root span.
-        stored: All of its spans, if the trace is stored.
+        stored: All of the trace's spans if it has been stored; otherwise empty.
     """
     called = first.name.rpartition(".")[0] if first.kind == "call" else ""
     services = [first.service, called, *(span.service for span in stored)]

@@ -35,8 +35,9 @@ class SpanRow(msgspec.Struct, frozen=True):
 def span_tree(spans: Sequence[Span]) -> list[SpanRow]:
     """Return the spans of a trace in depth-first order, each followed by its children.
 
-    Clock skew between nodes can make a span appear to start before its parent or end after it. Such
-    a span is centered within its parent, and its own children are shifted with it.
+    Clock skew between nodes can make a span appear to start before its parent or end after it. In
+    that case, the span is centered within its parent, and the span's children are shifted by the
+    same amount.
 
     Args:
         spans: The spans of one trace, in any order, such as `Trace.spans`.

@@ -4,7 +4,7 @@
     app.wsgi_app = WsgiTracingMiddleware(app.wsgi_app)     Flask
     application = WsgiTracingMiddleware(application)       Django, in wsgi.py
 
-A request that carries a `traceparent` header continues that trace.
+If a request has a `traceparent` header, its span is added to the trace that the header identifies.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ def _record_status(found: OpenSpan, status: int) -> None:
 class AsgiTracingMiddleware:
     """Tracing middleware for FastAPI, Starlette and other ASGI applications.
 
-    Each HTTP request gets a span, which continues the client's trace if the request has W3C Trace
-    Context or B3 headers. A 5xx response marks the span as failed.
+    The middleware records a span for each HTTP request. If the request has W3C Trace Context or B3
+    headers, the span becomes part of the client's trace. A 5xx response marks the span as failed.
 
     Args:
         app: The ASGI application to wrap.
@@ -121,8 +121,8 @@ class AsgiTracingMiddleware:
 class WsgiTracingMiddleware:
     """Tracing middleware for Flask, Django and other WSGI applications.
 
-    Each HTTP request gets a span, which continues the client's trace if the request has W3C Trace
-    Context or B3 headers. A 5xx response marks the span as failed.
+    The middleware records a span for each HTTP request. If the request has W3C Trace Context or B3
+    headers, the span becomes part of the client's trace. A 5xx response marks the span as failed.
 
     Args:
         app: The WSGI application to wrap.

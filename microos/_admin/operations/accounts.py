@@ -1,7 +1,8 @@
 """Operations on accounts and their access tokens.
 
 Anyone who can change accounts or signing keys could grant themselves every scope, so these
-operations require `admin`. Operations that declare no scope perform their own authentication.
+operations require the `admin` scope. Operations that declare no scope perform their own
+authentication.
 """
 
 from __future__ import annotations
@@ -208,8 +209,8 @@ async def recover(
     """Regain admin access with the cluster secret.
 
     Use this command if all administrator credentials have been lost. The command grants the `admin`
-    scope to the account NAME, resets its secret and prints the new one. The account is created if
-    it doesn't exist. No token is required.
+    scope to the account NAME, resets the account's secret and prints the new secret. The account is
+    created if it doesn't exist. No token is required.
 
     Example:
         microos account recover ann --secret-file secret

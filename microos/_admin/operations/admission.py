@@ -94,8 +94,8 @@ async def create_token(
 async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRevoked:
     """Permanently revoke a machine's access to the cluster.
 
-    MEMBER is a node's name or ID. The machine can't rejoin, even if it still has its data
-    directory. All members disconnect from it within two seconds and rotate the cluster keys.
+    MEMBER is a node's name or ID. The revoked machine can't rejoin, even if its data directory is
+    intact. All members disconnect from the machine within two seconds and rotate the cluster keys.
     Unused join tokens are invalidated too, because the machine may have created them.
 
     Example:
@@ -110,9 +110,9 @@ async def rotate(node: Node, *, timeout: float) -> Acknowledged:
     """Rotate all cluster keys without downtime.
 
     This rotates the keys that protect network traffic, certificates, stored secrets and backups.
-    The traffic and certificate keys are also rotated automatically every day. To restore backups
-    taken after the rotation into another cluster, you need the new secret from `microos cluster
-    secret`.
+    The traffic and certificate keys are also rotated automatically every day. Backups taken after
+    the rotation are encrypted with a new secret, which you need in order to restore them into
+    another cluster. Run `microos cluster secret` to print it.
     """
     await node.auth.cluster.rotate_keys(timeout=timeout)
     return Acknowledged()
@@ -122,9 +122,9 @@ async def rotate(node: Node, *, timeout: float) -> Acknowledged:
 async def secret(node: Node) -> BackupSecret:
     """Print the secret that currently encrypts backups.
 
-    To restore the backups into a new cluster, start its first node with this secret in
-    MICROOS_SECRET. The secret changes when the keys are rotated. Store it separately from the
-    backups.
+    To restore the backups into a new cluster, set MICROOS_SECRET to this secret when you start the
+    cluster's first node. Store the secret separately from the backups, and note that it changes
+    whenever the keys are rotated.
 
     Example:
         (umask 077; microos cluster secret > /safe/secret)

@@ -33,9 +33,9 @@ async def backup(
 ) -> AsyncIterator[bytes]:
     """Back up the cluster's durable data to a file.
 
-    The command writes a consistent snapshot of the config and its history, the accounts, the policy
-    and the durable buckets to FILE. The backup is encrypted if the cluster has a secret. Locks and
-    in-memory buckets aren't included.
+    The command writes a consistent snapshot to FILE, containing the config and its history, the
+    accounts, the policy and the durable buckets. The backup is encrypted if the cluster has a
+    secret. Locks and in-memory buckets aren't included.
 
     Args:
         events: Include durable events.
@@ -62,8 +62,8 @@ async def restore(
     """Restore the cluster's durable data from a backup.
 
     This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
-    changes made while the command runs. Locks and in-memory buckets are unaffected, and fencing
-    tokens continue to increase monotonically.
+    any changes made while the restore is in progress. Locks and in-memory buckets are unaffected,
+    and fencing tokens continue to increase monotonically.
 
     If all machines were lost, first start a new cluster with the same cluster secret and label,
     then restore the backup into it.

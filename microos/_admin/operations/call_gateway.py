@@ -115,7 +115,7 @@ def _order_arguments(
 
 
 async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
-    """Collect a stream's items until its timeout. Return them and whether the stream finished."""
+    """Collect items until the stream ends or times out, and return `(items, is_finished)`."""
     collected, size = [], 0
     async with stream as items:
         try:

@@ -66,9 +66,9 @@ class ConsoleAccess(Struct):
 async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
     """List the cluster's members and their states.
 
-    The list reflects the connected node's view of the cluster. SECONDS is the time since a member's
-    state last changed, and LAST_SEEN is the number of seconds since the last contact with that
-    member. A node that restarted without its data directory is listed only once.
+    The list shows the cluster as seen by the node that you are connected to. SECONDS is the time
+    since a member's state last changed, and LAST_SEEN is the number of seconds since the last
+    contact with that member. A node that restarted without its data directory is listed only once.
 
     Args:
         all: Include nodes that have been replaced by a newer node with the same name.
@@ -192,10 +192,10 @@ async def leave(node: Node, *, caller: AdminCaller) -> AsyncIterator[NodeLeft]:
     """Decommission a node, removing it from the cluster.
 
     The node hands over its data and steps down as a voter, and then its `microos-node` process
-    exits. Use this to scale in, one node at a time. To stop a node temporarily, send it SIGTERM
-    instead, so that it remains a voter until `raft.dead_after` has elapsed.
+    exits. Use this command to scale in, one node at a time. To stop a node temporarily, send
+    SIGTERM instead; the node then remains a voter until `raft.dead_after` has elapsed.
 
-    The command waits for as long as the handover takes, and fails if the handover is incomplete.
+    The command waits for as long as the handover takes, and fails if the handover doesn't complete.
     The request is rejected if removing the node would break the quorum, or if the KV store is
     under-replicated.
 

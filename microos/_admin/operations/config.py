@@ -79,7 +79,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     errors: tuple[ConfigErrorDetail, ...] = ()
     """The validation errors that running services reported, if the write was forced."""
     dry_run: bool = False
-    """Whether the value was only validated. If so, `version` is the current version."""
+    """Whether the value was validated but not stored. If so, `version` is the current version."""
     missing: tuple[str, ...] = ()
     """The nodes that didn't respond in time, and so haven't validated the value."""
 
@@ -186,9 +186,9 @@ async def set_value(
 ) -> ConfigWritten:
     """Set a config value.
 
-    VALUE is JSON, so enclose strings in double quotes or pass --text. Pass `-` to read it from
-    standard input. Always use standard input for secrets, because other users of the machine can
-    see command-line arguments.
+    VALUE is JSON, so enclose strings in double quotes or pass --text. Pass `-` to read the value
+    from standard input. Always use standard input for secrets, because other users of the machine
+    can see command-line arguments.
 
     The value is first validated against the types that running services have declared for it. If
     validation fails for any service, the value isn't stored unless you pass --force. Unresponsive

@@ -1,7 +1,8 @@
 """HTTP-only operations that provide the data for the web console's overview and charts.
 
-Times are Unix times in milliseconds, and rates are per second. Each `*_history` field contains 30
-data points that cover the requested `span`, and each chart contains 60.
+Timestamps are in milliseconds since the Unix epoch, and rates are per second. Each `*_history`
+field contains 30 data points that cover the requested `span`, and each chart contains 60 data
+points.
 """
 
 from __future__ import annotations
@@ -251,7 +252,8 @@ async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[li
     """Stream change notifications, so that clients know which API resources to refetch.
 
     Each message lists the top-level path segments, such as `nodes`, whose data has changed. The
-    first message is empty. Traffic changes continually, so it is reported every two seconds.
+    first message is empty. Traffic statistics change continually, so a notification for them is
+    sent every two seconds.
     """
     previous = _dependencies(node, caller.clock.now())
     yield []

@@ -238,7 +238,7 @@ async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> D
     """Release the name of a database that has been lost.
 
     The cluster binds each name to one database, and rejects attempts to serve a different database
-    under the same name. This command removes the binding, so that DATABASE can be reused.
+    under the same name. This command removes the binding, so that the name DATABASE can be reused.
     """
     await node.db.deregister(database, timeout=timeout)
     return DatabaseDeregistered(database)

@@ -129,7 +129,7 @@ async def subscribe(
     command runs until it is interrupted.
 
     Args:
-        group: Join this consumer group. Each message is delivered to only one of its consumers.
+        group: Join this consumer group. Each message is delivered to one consumer in the group.
 
     Examples:
         microos subscribe order.placed
@@ -150,8 +150,8 @@ async def publish(
 
     Args:
         key: The partition key. Events with the same key are handled in order.
-        id: The event ID. An event is dropped as a duplicate if its ID was published to the topic in
-            the last ten minutes.
+        id: The event ID. The event is dropped as a duplicate if another event with the same ID was
+            published to the topic in the last ten minutes.
 
     Example:
         microos event publish order.placed '{"total": 995}' --key o-1
@@ -362,7 +362,7 @@ async def set_retention(
     Args:
         seconds: Delete events that are older than this duration.
         size: Delete the oldest events when the total size exceeds this limit, such as 2GB.
-        quotas: Reject new events for TOPIC once it reaches SIZE; 0 removes the quota.
+        quotas: Reject new events for TOPIC once the topic's size reaches SIZE; 0 removes the quota.
 
     Examples:
         microos event retention

@@ -118,7 +118,7 @@ async def get(
     """Print the value of a key as JSON.
 
     The exit code is 1 if the key doesn't exist. With --json, the output includes the remaining TTL
-    in seconds and the version, which is encoded as a string because it is a 128-bit integer. The
+    in seconds and the version. The version is a 128-bit integer, so it is encoded as a string. The
     version of a missing key is "0".
 
     Args:
@@ -260,7 +260,7 @@ class StoreSummary(CallRates):
     unavailable: list[str]
     """The replica owners that are down."""
     entries: int
-    """The number of entries on the responding node. The memory fields are also per node."""
+    """The number of entries on the responding node. The memory fields also refer to that node."""
     memory_bytes: int
     memory_limit_bytes: int
     buckets: list[BucketSummary]

@@ -39,17 +39,17 @@ async def hold(
 ) -> AsyncIterator[LockHeld]:
     """Run a command while holding a distributed lock.
 
-    COMMAND receives its fencing token in MICROOS_FENCING_TOKEN, and is terminated if the lock is
-    lost. `microos lock` exits with COMMAND's exit code. With --json, the lock's name and token are
-    printed to standard error.
+    COMMAND receives the lock's fencing token in the MICROOS_FENCING_TOKEN environment variable, and
+    is terminated if the lock is lost. `microos lock` exits with COMMAND's exit code. With --json,
+    the lock's name and token are printed to standard error.
 
     Args:
         ttl: How long the lock remains held if its holder stops responding. Default: the node's
             sync.ttl setting.
         wait: How long to wait for the lock; 0 tries once and inf waits forever. Default: the node's
             sync.wait setting.
-        limit: Treat the lock as a semaphore with this many holders. If holders specify different
-            limits, the lowest applies.
+        limit: Treat the lock as a semaphore that allows this many concurrent holders. If holders
+            specify different limits, the lowest applies.
         shared: Acquire the lock in shared mode, alongside other shared holders.
 
     Example:

@@ -37,7 +37,10 @@ class NodeDetail(Struct):
     cpu: float | None = None
     """The node's CPU usage as a fraction of one core, or null if it didn't respond."""
     version: str | None = None
-    """The node's microos version. Like the next two fields, it is null until the node reports."""
+    """The node's microos version.
+
+    This field and the next two are null until the node has reported its statistics.
+    """
     memory_bytes: int | None = None
     uptime_s: float | None = None
 

@@ -200,8 +200,9 @@ async def set_mode(node: Node, mode: EnforcementMode, *, timeout: float) -> Poli
     """Set the policy mode: off, permissive or enforce.
 
     In permissive mode, requests that the policy would deny are reported but still allowed. Before
-    switching to enforce, the command lists those requests and, if there are any, asks for
-    confirmation. Once the policy is enforced, commands require a token (see `microos token issue`).
+    switching to enforce, the command checks for such requests. If there are any, it lists them and
+    asks for confirmation. Once the policy is enforced, commands require a token (see `microos token
+    issue`).
 
     Examples:
         microos policy mode permissive

@@ -71,13 +71,13 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """Show the ring's epoch, members and replication state.
 
-    `under_replicated` is the number of slots that may be missing a live replica. When it is 0, you
-    can stop any one node without losing data. `joint` is the number of slots that are moving to new
-    owners.
+    `under_replicated` is the number of slots that may be missing a live replica. When this number
+    is 0, you can stop any single node without losing data. `joint` is the number of slots that are
+    moving to new owners.
 
     PRIMARIES is the number of slots for which a member is the primary, and REPLICAS is the total
-    number of slots that it replicates. Former owners that are still being replaced appear in a
-    separate table, where REMOVAL_REASON shows why an owner was decommissioned.
+    number of slots that the member replicates. Former owners that are still being replaced appear
+    in a separate table, where REMOVAL_REASON shows why an owner was decommissioned.
 
     Args:
         slots: Also list the replica set of each of the 1024 slots.

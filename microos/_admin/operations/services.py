@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from microos.router._explain import RankedInstance
 
 EndpointSchemas = dict[str, Any]
-"""An endpoint's JSON schemas. Their structure depends on the application's types."""
+"""An endpoint's JSON schemas, whose structure depends on the application's types."""
 
 
 class ServiceSummary(Struct):
@@ -207,13 +207,13 @@ async def call(
     Each ARGUMENT is JSON, so enclose strings in double quotes or pass --text. Put -- before
     arguments that start with a minus sign. Bytes in the result are base64-encoded.
 
-    A streaming endpoint prints one line per item until the stream ends or you interrupt it, and
-    --timeout doesn't apply.
+    For a streaming endpoint, the command prints one line per item until the stream ends or you
+    press Ctrl-C. --timeout doesn't apply to streams.
 
     Args:
         idempotent: Declare the call idempotent, so that it is retried even if it may already have
             run.
-        on: Send the call to the instance on the node with this name or ID.
+        on: Send the call to the node with this name or ID.
         version: Call only instances that run this version.
         labels: Call only instances with this label.
         fallback: Set to `any` to fall back to other instances if no matching instance is available.

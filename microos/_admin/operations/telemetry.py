@@ -83,9 +83,9 @@ async def logs(
 ) -> LogQueryResult:
     """Print or follow the logs of all nodes.
 
-    Each process buffers its most recent log lines in memory, and this command merges them by
-    timestamp. Application logs are included only if the application has called
-    `microos.log.setup()`.
+    Each process buffers its most recent log lines in memory, and this command merges the lines from
+    all processes in timestamp order. Application logs are included only if the application has
+    called `microos.log.setup()`.
 
     Args:
         service: Show only lines from nodes that host this service.
@@ -247,8 +247,8 @@ async def search_traces(
 ) -> TraceSearchResult:
     """List recent traces, newest first.
 
-    Failed and slow traces are stored for an hour, at a rate of up to `trace.rate` per second per
-    node. Other traces are available only while their spans are still in memory.
+    Failed and slow traces are stored for an hour; each node stores at most `trace.rate` traces per
+    second. Other traces are available only while their spans are still in memory.
 
     Args:
         service: Show only traces that involve this service.
@@ -305,8 +305,9 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
 async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
     """Show the spans of one trace, across all nodes.
 
-    You can find trace IDs in `microos traces`, in log lines and in the console. You can abbreviate
-    the ID to a unique prefix of at least four digits. The exit code is 1 if the trace isn't found.
+    Trace IDs appear in the output of `microos traces`, in log lines and in the console. You can
+    abbreviate an ID to a unique prefix of at least four digits. The exit code is 1 if the trace
+    isn't found.
 
     Example:
         microos trace 4bf92f35

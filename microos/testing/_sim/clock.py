@@ -1,9 +1,9 @@
 """Virtual time: the clock that drives trio, and each simulated machine's drifting clock.
 
-`SimulationClock` advances the simulation. Trio only calls `deadline_to_sleep_time` when no task is
-runnable, so that is where the clock runs all events that are scheduled for the earliest instant.
-Those events reschedule tasks, and trio continues. This costs 7.5 µs per packet, compared with a
-measured 32 µs for spawning one task per packet.
+`SimulationClock` advances the simulation. When no task is runnable, trio calls
+`deadline_to_sleep_time`, and the clock uses that call to run all events scheduled for the earliest
+pending time. Those events wake up tasks, which trio then runs. This approach was measured at 7.5 µs
+per packet, compared with 32 µs for spawning one task per packet.
 
 A machine's clock is a linear function of simulated time, in integer nanoseconds:
 
@@ -55,8 +55,9 @@ class SimulationClock(trio.abc.Clock):
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """Advance to the earliest event or deadline, and return 0.
 
-        Raising here would crash trio, so an exception from an event fails the run instead. This
-        only raises if tasks are still ignoring cancellation 10 seconds after the run failed.
+        An exception raised by an event is recorded as a simulation failure, because propagating it
+        would crash trio. This method raises only if tasks are still ignoring cancellation 10
+        seconds after the simulation has failed.
         """
         self.idle_count += 1
         if self.main_ended:
@@ -97,7 +98,8 @@ class MachineClock:
 
     Args:
         offset: The monotonic clock's reading at the start of the simulation, in nanoseconds.
-        ppm: The drift in parts per million, within ±200,000. A positive value runs fast.
+        ppm: The drift in parts per million, within ±200,000. A positive value makes the clock run
+            fast.
     """
 
     def __init__(self, sim: Simulation, *, offset: int = 0, ppm: int = 0) -> None:
@@ -135,7 +137,7 @@ class MachineClock:
 
 
 class NodeClock:
-    """The `Clock` of one process. Its timers fire through the process's gate."""
+    """The `Clock` of one process. Timer wake-ups are delivered through the process's `Gate`."""
 
     def __init__(self, machine_clock: MachineClock, gate: Gate) -> None:
         self._machine_clock = machine_clock

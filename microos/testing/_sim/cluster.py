@@ -1,8 +1,8 @@
 """Runs a scripted scenario against a cluster of real nodes on virtual time.
 
-`Cluster(5, seed=7)._run(scenario)` starts the nodes and awaits `scenario(cluster)`, failing if the
-scenario or any node raises. Only the clock, randomness, sockets and files are simulated:
-`cluster[0]` is the same `Node` that an application gets from `microos.open`.
+`Cluster(5, seed=7)._run(scenario)` starts the nodes and awaits `scenario(cluster)`. The run fails
+if the scenario or any node raises an exception. Only the clock, randomness, sockets and files are
+simulated: `cluster[0]` is a real `Node`, just like one returned by `microos.open`.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class ObservableNetwork(SimulatedNetwork):
     """A simulated network whose packets can be observed.
 
     Args:
-        encrypted: Whether streams use TLS. The ciphertext differs in every run because OpenSSL
-            isn't seeded, but its size doesn't. The trace therefore records only segment sizes,
+        encrypted: Whether streams use TLS. OpenSSL isn't seeded, so the ciphertext differs between
+            runs, although its length is the same. The trace therefore records only segment sizes,
             which keeps the run reproducible.
     """
 
@@ -119,8 +119,8 @@ class ClusterMachine(NodeMachine):
 class Cluster:
     """A simulated cluster, with methods that start and stop nodes and inject faults.
 
-    Tests normally receive one from the `cluster` decorator. Machines are numbered from 0, and
-    indexing the cluster returns a machine's `Node`. All durations are in virtual time.
+    Tests normally receive an instance from the `cluster` decorator. Machines are numbered from 0,
+    and indexing the cluster returns a machine's `Node`. All durations are in virtual time.
 
     Cancelling a method that only waits has no side effects, but cancelling `stop` or `leave` can
     leave the node partly shut down.
@@ -155,21 +155,21 @@ class Cluster:
         Args:
             nodes: The number of machines.
             seed: The random seed that determines the run. Defaults to 0.
-            settings: The settings for every node, apart from its name and addresses. Defaults to
-                `Settings.local()`.
-            seeds: The number of machines, starting with the first, that act as seeds. Defaults to
-                3.
+            settings: The settings for every node. Names and addresses are assigned automatically.
+                Defaults to `Settings.local()`.
+            seeds: The number of seed machines, counting from machine 0. Defaults to 3.
             fault_profile: The network's latency, loss and corruption. By default, latency is about
-                a millisecond and nothing is lost.
+                a millisecond and no packets are lost.
             sync_ns: The mean fsync latency in nanoseconds. Defaults to one millisecond.
             first: The number of machines that start immediately; use `start` for the rest. Defaults
                 to all.
-            services: A function that returns the services for a machine number. It is called at
-                each start. By default, nodes host no services.
+            services: A function that returns the services for a machine number. It is called each
+                time a node starts. By default, nodes host no services.
             middleware: The call middleware for every node. Empty by default.
             platform_events: Whether nodes publish events such as `microos.member.died`. Defaults to
                 false.
-            zones: Each machine's zone. Different regions are 40 ms apart. Empty by default.
+            zones: Each machine's zone. Links between regions have 40 ms of extra latency. Empty by
+                default.
         """
         self._sim = Simulation(seed)
         settings = settings or Settings.local()
@@ -358,7 +358,7 @@ class Cluster:
 
         Args:
             number: The machine number.
-            changes: Settings to override on this machine, for this start and later ones.
+            changes: Settings to override on this machine. The overrides persist across restarts.
         """
         machine = self._machines[number]
         assert not machine.running
@@ -407,7 +407,8 @@ class Cluster:
         """Partition the network by cutting all links between the groups, until `heal` is called.
 
         Args:
-            groups: Sequences of machine numbers. Machines that are in no group stay connected.
+            groups: Sequences of machine numbers. Machines that aren't listed in any group remain
+                fully connected.
 
         Raises:
             ValueError: If a machine number is out of range.
@@ -430,8 +431,8 @@ class Cluster:
             b: The second machine's number.
             how: `drop` (the default) silently discards all packets, `outbound` discards only
                 packets from `a` to `b`, and `inbound` discards only packets from `b` to `a`.
-                `reset` also resets the connection and refuses new ones, like a firewall with a
-                reject rule.
+                `reset` discards all packets, resets existing connections and refuses new ones, like
+                a firewall with a reject rule.
         """
         self._rules.break_link(self._hub, f"n{a}", f"n{b}", how)
 
@@ -480,7 +481,7 @@ class Cluster:
             machine.sync_ns = int(sync * SECOND)
 
     def pause(self, number: int, seconds: float) -> None:
-        """Suspend a node's process, as SIGSTOP would. This method doesn't wait for it to resume.
+        """Suspend a node's process, as SIGSTOP would. This method returns immediately.
 
         Args:
             number: The machine number.
@@ -496,6 +497,6 @@ class Cluster:
 
         Args:
             number: The machine number.
-            seconds: The size of the jump. A negative value sets the clock back.
+            seconds: The amount to shift the clock by. A negative value sets the clock back.
         """
         self._machines[number].machine_clock.wall_offset += int(seconds * SECOND)

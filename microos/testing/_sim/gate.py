@@ -1,8 +1,9 @@
 """The gate through which every external wake-up of a simulated process passes.
 
-A paused process receives its wake-ups in order when it resumes, a slow process receives them late,
-and a dead process never receives them. Timers are the exception: they still fire in a dead process,
-so that shielded cleanup code with a deadline can finish.
+The gate queues wake-ups while the process is paused and delivers them in order when the process
+resumes. It delays the wake-ups of a slow process and discards those of a dead process. Timers are
+the exception: they still fire in a dead process, so that shielded cleanup code with a deadline can
+finish.
 """
 
 from __future__ import annotations

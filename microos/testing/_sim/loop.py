@@ -25,8 +25,8 @@ class StepTracer(trio.abc.Instrument):
 def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
     """Run `main` on virtual time until it returns or the run fails.
 
-    Garbage collection is disabled for the duration, because finalizers would run at points that a
-    replay can't reproduce.
+    Garbage collection is disabled during the run, because finalizers would otherwise run at
+    nondeterministic points and break replay.
     """
     clock = SimulationClock(sim)
     clock.describe_blocked = _describe_tasks

@@ -1,7 +1,7 @@
 """An in-memory network that carries datagrams and streams between simulated hosts.
 
 `MemoryNetwork` tracks which host listens on each address, and a `NetworkModel` decides what happens
-to each packet. The model is passed in, so this module doesn't import the simulator.
+to each packet. The model is injected, so this module doesn't import the simulator.
 
     sender ──▶ model: delay, if delivered ──▶ receiver's kernel ──▶ gate ──▶ its task
                         │                     (queue, buffer)
@@ -9,14 +9,15 @@ to each packet. The model is passed in, so this module doesn't import the simula
 
 To an application, streams behave like TCP:
 
-- Segments are reassembled in order, with at most 64 KiB unread in each direction.
+- Segments are reassembled in order, and at most 64 KiB of unread data is buffered in each
+  direction.
 - A read may return any prefix of the available bytes.
-- A stream is reset after 15 s without a delivery.
-- Connecting is refused if nothing is listening, and hangs while the route is cut.
+- A stream is reset if its data can't be delivered for 15 s.
+- A connection attempt is refused if nothing is listening, and hangs while the route is cut.
 
-While a process is paused, delivered data waits in its host's kernel, because the gate only delays
-waking its tasks. A crash takes down the whole host, and the host's kernel resets the open streams,
-unless the crash is silent.
+While a process is paused, incoming data is buffered in the host's kernel, because the gate delays
+task wake-ups but not packet delivery. A crash takes down the whole host. Unless the crash is
+silent, the host's open streams are reset.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class MemoryNetwork:
         self._port = EPHEMERAL
 
     def host(self, name: str, *, ip: str = "127.0.0.1", gate: Gate | None = None) -> MemoryHost:
-        """Return the `Network` for a new process on host `name`, crashing any previous one.
+        """Return the `Network` for a new process on host `name`, crashing its predecessor.
 
         Several hosts may share an IP address, like processes on one machine.
         """
@@ -182,7 +183,7 @@ class MemoryHost:
             raise OSError(f"cannot resolve the host name {host!r}") from None
 
     def crash(self, *, silent: bool = False) -> None:
-        """Kill the process and close its sockets. Unless `silent`, its streams are reset."""
+        """Kill the process and close its sockets, resetting open streams unless `silent`."""
         if not self.up:
             return
         self.up = False

@@ -70,16 +70,17 @@ class _Link:
 class SimulatedNetwork:
     """Decides when and whether packets arrive.
 
-    It implements `NetworkModel` from `memory_network.py`. The `cores` simulation also uses it to
-    deliver messages.
+    This class implements `NetworkModel` from `memory_network.py`, and also delivers the messages of
+    the `cores` simulation.
     """
 
     def __init__(self, sim: Simulation, fault_profile: FaultProfile) -> None:
         self.sim = sim
         self.fault_profile = fault_profile
         self.horizon = 0
-        """The simulated time at which faults stop. Packets sent earlier arrive no later than
-        this.
+        """The simulated time at which faults stop.
+
+        Packets sent before this time are never delayed beyond it.
         """
         self._distances: dict[tuple[str, str], int] = {}
         """The extra latency of each link, in nanoseconds."""
@@ -102,7 +103,7 @@ class SimulatedNetwork:
         self._cuts[key] = self._cuts.get(key, 0) + 1
 
     def restore(self, sender: str, receiver: str) -> None:
-        """Undo one `cut`. Does nothing if `clear_faults` has removed it already."""
+        """Undo one call to `cut`, unless `clear_faults` has already restored the link."""
         key = (sender, receiver)
         left = self._cuts.get(key, 1) - 1
         if left:

@@ -58,7 +58,10 @@ class SimulatedProcess:
         return self._entropy.randbytes(size)
 
     async def run(self, main: Callable[[SimulatedProcess], Awaitable[None]]) -> None:
-        """Run the process. An exception fails the simulation, unless the process has crashed."""
+        """Run the process.
+
+        An unhandled exception fails the simulation, unless the process has already crashed.
+        """
         try:
             with self._scope:
                 await main(self)

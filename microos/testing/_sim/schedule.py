@@ -1,10 +1,11 @@
 """Makes trio's scheduling order a function of the seed.
 
-By default, trio takes runnable tasks from a set and randomly reverses each batch. With the private
-flag `_ALLOW_DETERMINISTIC_SCHEDULING`, it sorts each batch by task age and shuffles it with its
-random generator `_r`. Seeding `_r` makes the order reproducible, and also explores more orderings
-than occur in production. No other module uses these private names, and
-`tests/testing/test_trio_contract.py` fails if a new version of trio changes them.
+By default, trio takes runnable tasks from a set and randomly reverses each batch. When the private
+flag `_ALLOW_DETERMINISTIC_SCHEDULING` is set, trio instead sorts each batch by task age and then
+shuffles the batch using the random number generator `_r`. Seeding `_r` makes the order
+reproducible, and the shuffle exercises more interleavings than occur in production. No other module
+uses these private names, and `tests/testing/test_trio_contract.py` fails if a new version of trio
+changes them.
 """
 
 from __future__ import annotations

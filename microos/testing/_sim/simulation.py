@@ -7,13 +7,13 @@ Simulated time is an integer number of nanoseconds, and jumps from one event to 
 
 There are two sources of randomness:
 
-- Named streams, such as `random("plan")`, for rare decisions. Python seeds them from the SHA-512 of
-  a string, so `PYTHONHASHSEED` has no effect.
+- Named streams, such as `random("plan")`, for rare decisions. Each stream is seeded from the
+  SHA-512 hash of a string, so `PYTHONHASHSEED` has no effect.
 - `chance(link, n)` for the n-th packet on a link. It is a pure function of its arguments and the
   seed, so removing a fault from a plan doesn't change what happens on other links.
 
-Exponential and log-uniform draws use only integer arithmetic, because floating-point functions such
-as `log` give different results on different platforms.
+Exponential and log-uniform samples are computed entirely in integer arithmetic, because
+floating-point functions such as `log` give different results on different platforms.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ SECOND = 1_000_000_000
 MILLISECOND = 1_000_000
 
 TIME_MAX = (1 << 23) * SECOND
-"""The upper bound of simulated time. Below it, a float in seconds has nanosecond resolution."""
+"""The upper bound of simulated time.
+
+Below this bound, a time in floating-point seconds still has nanosecond resolution.
+"""
 
 FAULT, ORDINARY = 0, 1
 
@@ -83,8 +86,8 @@ class Simulation:
 
     Args:
         seed: The random seed that determines the run.
-        events_per_second: The run fails as a `storm` if more events than this occur within one
-            second of virtual time.
+        events_per_second: The maximum number of events per second of virtual time. Exceeding this
+            limit fails the run with a `storm` failure.
     """
 
     def __init__(self, seed: int, *, events_per_second: int = 1_000_000) -> None:
@@ -196,7 +199,7 @@ class Simulation:
     # Failures.
 
     def fail(self, kind: str, invariant: str, detail: str) -> None:
-        """Fail the run, which stops after the current event. Later failures are ignored."""
+        """Mark the run as failed and stop after the current event. Later failures are ignored."""
         assert kind in KINDS
         if self.failure is None:
             self.failure = SimulationFailure(kind, invariant, detail, self.now)
