@@ -279,6 +279,7 @@ def test_import_microos_loads_few_modules() -> None:
     assert {name for name in loaded if name.startswith("microos.")} == {
         "microos.errors",
         "microos._base",
+        "microos._base.duration",
         "microos._base.exports",
         "microos._base.fields",
         "microos._base.limits",

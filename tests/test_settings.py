@@ -262,7 +262,7 @@ def test_secret_is_not_shown() -> None:
     assert "# secret is set (redacted)" in chosen.explain()
     with pytest.raises(SettingsError) as caught:
         Settings(secret=KEY.encode()).validate()  # type: ignore[arg-type]
-    assert str(caught.value) == "secret: expected a string or None, got something else"
+    assert str(caught.value) == "secret: expected a string or None, got an invalid value (redacted)"
     assert Settings.load(None, {"MICROOS_SECRET": ""}).secret is None
 
 

@@ -55,7 +55,7 @@ class Distribution(msgspec.Struct, array_like=True):
 
     @classmethod
     def from_values(cls, values: Sequence[float]) -> Distribution:
-        """Build a distribution from a sequence of values, which is faster than repeated `add`.
+        """Return the distribution of a sequence of values, which is faster than repeated `add`.
 
         Args:
             values: Up to 1,024 finite numbers.

@@ -534,7 +534,7 @@ _without_node = SpanRecorder(time.monotonic, time.time, SystemRandom(), TraceSet
 
 
 def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any) -> OpenSpan:
-    """Create a span that measures the duration of a `with` block.
+    """Return a span that measures the duration of a `with` block.
 
     The span is a child of the current span, or starts a new trace if there is none. If no node is
     open when the span is created, the span can't be queried later.

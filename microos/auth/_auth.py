@@ -37,7 +37,7 @@ from microos.errors import UnauthorizedError
 class Auth(Handle):
     """Issues, verifies and revokes JWT access tokens (RFC 9068).
 
-    Access this object as `node.auth` rather than instantiating it. Token support requires the
+    Don't instantiate this class; use `node.auth`. Token support requires the
     `auth` extra and a cluster secret. If `revoke` or `rotate` is cancelled, it may or may not take
     effect; the other methods are always safe to cancel.
 

@@ -116,7 +116,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
 
 
 class ConfigValue(Handle, Generic[T]):
-    """A typed handle to a config value. Use `Config.value` to create one.
+    """A typed handle to a config value. Don't instantiate it; call `Config.value`.
 
     Numbers, booleans and durations can also be given as strings, such as `"100"`, `"true"` and
     `"1m30s"`. If a write is cancelled, it may or may not take effect.

@@ -238,7 +238,7 @@ def test_another_database_with_the_same_name_is_rejected() -> None:
                 nursery.start_soon(serve, number)
         ((serving,),) = [{s.node for s in node.db.all()} for node in cluster.nodes[:1]]
         assert len(rejected) == 2
-        assert all(f"than on node {serving!r}" in text for text in rejected)
+        assert all(f"than the one on node {serving!r}" in text for text in rejected)
         first = int(serving[1:])
         other = (first + 1) % 3
 

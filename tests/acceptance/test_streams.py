@@ -288,7 +288,9 @@ def test_item_of_the_wrong_type_is_rejected_after_the_preceding_items() -> None:
         assert feed.received[0] == 1
 
         wrong = microos.remote("feed.fail", yields=str)
-        with pytest.raises(RemoteProtocolError, match=r"feed\.fail: .* items as str, but item 1"):
+        with pytest.raises(
+            RemoteProtocolError, match=r"feed\.fail: stream item 1 .* declared type str"
+        ):
             await anext(node.call(wrong, 3))
         await cluster.wait_until(
             lambda: not cluster[1]._kernel.calls.handlers.running, ROUND_TRIP_MAX

@@ -300,7 +300,7 @@ def test_a_full_restart_keeps_the_locks_of_live_owners_and_frees_the_others() ->
                 assert cluster.now - restarted <= 2.0 + 2 * cluster.bounds.E
                 assert before is not None
                 assert lease.token > max(before.token, kept.token)
-            with pytest.raises(UnavailableError, match="taken"):
+            with pytest.raises(UnavailableError, match="already held"):
                 async with cluster[1].sync.lock("kept", wait=0):
                     pass
             kept.check()

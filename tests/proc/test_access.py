@@ -150,7 +150,9 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("config get db --reveal", token=ann, secret=SECRET) == '{"password":"hunter2"}'
     assert microos("config get db --reveal", token=billing, secret=SECRET).startswith("5 ")
     microos("config set limits 1 --reason trial", token=ann)
-    assert "write config.read/limits" in microos("policy allow config.read/limits.hour", token=ann)
+    assert "use config.read/limits instead" in microos(
+        "policy allow config.read/limits.hour", token=ann
+    )
     assert "is the last account" in microos("account update ann --scope kv:read", token=ann)
     microos("account disable billing", token=ann)
     assert microos("kv get carts ann", token=billing).startswith("5 ")

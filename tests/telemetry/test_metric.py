@@ -68,7 +68,7 @@ def test_invalid_declarations_are_reported() -> None:
     Counter("orders", "Orders placed.", ["shop"], registry=registry)
     with pytest.raises(ValueError, match="already declared as a counter with the labels"):
         Gauge("orders", "Orders placed.", ["shop"], registry=registry)
-    with pytest.raises(ValueError, match="the name 'or-ders' is invalid"):
+    with pytest.raises(ValueError, match="invalid name 'or-ders'"):
         Gauge("or-ders", "Orders placed.", registry=registry)
     with pytest.raises(ValueError, match=r"use \['shop'\]"):
         Gauge("open", "Orders.", "shop", registry=registry)
