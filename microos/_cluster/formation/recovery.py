@@ -118,8 +118,8 @@ def replay_all(
             try:
                 state.apply(entry)
             except Exception as error:
-                # The failed entry may have been partially applied, so restart the replay and skip
-                # it.
+                # The failed entry may have been partially applied, so restart the replay
+                # without that entry.
                 skipped[entry.index] = _skipped_entry(entry, error, machines)
                 break
         else:
