@@ -153,7 +153,9 @@ class PeerLink:
         Returns:
             True if the stream should be closed gracefully, or False if it should be reset.
         """
-        self._check_silence()
+        # If both sides dialed, `probe_now` may have started the timer before this task first ran.
+        if self._probe_deadline is None:
+            self._check_silence()
         try:
             with self._scope:
                 await self._read(frame, calls, malformed)

@@ -16,6 +16,7 @@ from microos._base import limits
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.statistics import link_queues
 from microos._net.diagnostics import DialFailed, LinkLost, LinkUp
+from microos._net.link import PeerLink
 from microos._net.links import DIAL_TIMEOUT
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
@@ -368,6 +369,28 @@ async def test_no_frame_is_lost_if_both_dial(sim: Simulation, autojump_clock: Mo
 
     expected = sorted(b"%d" % n for n in range(200))
     assert sorted(a.bodies) == sorted(b.bodies) == expected
+
+
+async def test_a_link_survives_a_duplicate_that_arrives_before_its_reader_starts(
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
+    serve = a.links._serve
+
+    async def serve_outbound_late(link: PeerLink) -> None:
+        if not link.inbound:
+            await until(lambda: a.links._peers[b.node].spare is not None)
+        await serve(link)
+
+    monkeypatch.setattr(a.links, "_serve", serve_outbound_late)
+
+    a.send(b, b"from a")
+    b.send(a, b"from b")
+    await trio.sleep(3.0)
+
+    assert a.losses == b.losses == []
+    assert (a.bodies, b.bodies) == ([b"from b"], [b"from a"])
+    assert [link.inbound for link in a.open_links] == [False]
 
 
 async def test_restarted_node_replaces_its_old_link(
