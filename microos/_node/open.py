@@ -244,7 +244,8 @@ async def _open_system(  # det: closed by its own `async with`
             else:
                 await _join(node)
             if settings.trace.zipkin or settings.trace.otlp:
-                from microos.trace._export import exporters_of  # Rarely needed.
+                # Imported lazily because most nodes export no traces.
+                from microos.trace._export import exporters_of
 
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
             current.register_node(node._for_application)

@@ -315,8 +315,8 @@ class ServedDatabase:
                     than = "before" if node == self._node else f"the one on node {node!r}"
                     raise ConflictError(
                         f"node {self._node!r} cannot serve the database {self.name!r}: the URL "
-                        f"points to a different database than {than}; use the same URL or a "
-                        "different name. If the other database is permanently lost, run `microos "
+                        f"points to a different database than {than}; use that database's URL "
+                        "or another name. If the other database is permanently lost, run `microos "
                         f"db deregister {self.name}`",
                         reason="version" if node == self._node else "exists",
                     )

@@ -66,7 +66,7 @@ TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
 
 VERSION_LIMIT = 1 << 127
-"""An upper bound on versions, even if a faulty node advances the clock (`ring/version_clock.py`)."""
+"""Bounds all versions, even if a faulty node advances the clock (`ring/version_clock.py`)."""
 
 
 class Item(msgspec.Struct, Generic[T], frozen=True):

@@ -94,7 +94,7 @@ class SelectedInstance:
         return self.instance
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
-        """Mark the request as failed, for failures that don't raise an exception in the block.
+        """Mark the request as failed. Use this if it fails without raising an exception.
 
         Args:
             error: A description of the failure, such as `"status 503"`.

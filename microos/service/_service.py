@@ -194,7 +194,8 @@ class Service:
             >>> node.discovery.instances("billing")[0].url
             'http://127.0.0.1:8080'
         """
-        from microos.service._external import health_check, parse_address  # Rarely needed.
+        # Imported lazily because most applications register no external services.
+        from microos.service._external import health_check, parse_address
 
         require_str("url", url)
         require_str("health", health)

@@ -225,7 +225,7 @@ def test_concurrent_requests_cannot_revoke_a_majority() -> None:
             nursery.start_soon(revoke, "n2")
 
         assert len(rejected) == 1
-        assert "majority" in rejected[0]
+        assert "without a quorum" in rejected[0]
         await cluster[1].config.set("limits", 1, timeout=10.0)
 
     run_cluster(scenario, 3, seed=1, first=0, settings=SETTINGS)

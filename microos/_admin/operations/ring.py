@@ -71,7 +71,7 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """Show the ring's epoch, members and replication state.
 
-    `under_replicated` is the number of slots that may be missing a live replica. When this number
+    `under_replicated` is the number of slots that may have too few live replicas. When this number
     is 0, you can stop any single node without losing data. `joint` is the number of slots that are
     moving to new owners.
 
