@@ -244,7 +244,7 @@ def test_another_database_with_the_same_name_is_rejected() -> None:
 
         with pytest.raises(RejectedError, match="is still served"):
             await cluster[other].db.deregister("foo")
-        with pytest.raises(RejectedError, match=r"'fo' \(known databases: foo\)"):
+        with pytest.raises(RejectedError, match=r"'fo' is not registered \(known databases: foo\)"):
             await cluster[other].db.deregister("fo")
         await cluster.stop(first)
         with pytest.raises(ConflictError, match="microos db deregister foo"):

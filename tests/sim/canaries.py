@@ -772,7 +772,7 @@ CANARIES = (
         replacement="self._stop_watching = do_nothing",
         scenario="features",
         violates=("safety sync.leader_task",),
-        seeds=first(0, 10),
+        seeds=first(6, 10),
     ),
     Canary(
         name="lets-each-instance-accept-the-shared-rate",
@@ -782,7 +782,7 @@ CANARIES = (
         replacement="        interval = 1 / limit.rate\n",
         scenario="features",
         violates=("safety service.rate",),
-        seeds=first(2, 10),
+        seeds=first(0, 10),
     ),
     Canary(
         name="lets-several-callers-load-a-cached-value",
@@ -792,7 +792,7 @@ CANARIES = (
         replacement="token, ttl=",
         scenario="features",
         violates=("safety kv.cache",),
-        seeds=first(0, 10),
+        seeds=first(2, 10),
     ),
     Canary(
         name="watch-misses-writes-between-waits",
@@ -802,7 +802,7 @@ CANARIES = (
         replacement="        key.waiters += 1\n        key.heads.clear()\n",
         scenario="features",
         violates=("liveness kv.watch",),
-        seeds=first(10, 40),
+        seeds=first(0, 10),
     ),
     Canary(
         name="writes-an-override-to-the-cluster",

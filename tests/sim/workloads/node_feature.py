@@ -283,6 +283,8 @@ class FeatureUsers:
             async for item in node.kv.bucket("news", int).watch(key):
                 if item is not None:
                     self._checker.shown[self._process][key] = item.value
+                    # Take time over each item, so that writes arrive while the watch isn't waiting.
+                    await self._process.application.sleep(0.05)
 
     async def _follow(self, node: Node) -> None:
         known = self._checker.instances[self._process] = {}
