@@ -92,19 +92,20 @@ def test_each_example_prints_the_expected_lines_and_exits() -> None:
             [sys.executable, "-c", RUN_ALL, str(EXAMPLES), *[*PRINTED][number::PROCESSES]],
             env={**plain, **FAST_BOOTSTRAP},
             stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            # Log lines come from another thread, and could land in the middle of a printed line.
+            stderr=subprocess.PIPE,
             text=True,
         )
         for number in range(PROCESSES)
     ]
     try:
-        outputs = [process.communicate(timeout=3 * TIMEOUT)[0] for process in running]
+        outputs = [process.communicate(timeout=3 * TIMEOUT) for process in running]
     finally:
         for process in running:
             process.kill()
 
     assert [process.returncode for process in running] == [0] * PROCESSES, outputs
-    parts = [part.partition("\n") for output in outputs for part in output.split("## ")[1:]]
+    parts = [part.partition("\n") for stdout, _ in outputs for part in stdout.split("## ")[1:]]
     assert {name for name, _, _ in parts} == {*PRINTED}
     for name, _, printed in parts:
         assert [text for text in PRINTED[name] if text not in printed] == [], (name, printed)
