@@ -315,9 +315,10 @@ def run(
     about: str,
     benchmark: Callable[[int, float, Callable[[str], None]], list[Comparison]],
     seconds: float = 2.0,
+    parents: Sequence[argparse.ArgumentParser] = (),
 ) -> int:
     """Parse the command line, run the benchmark, print the results and return the exit code."""
-    parser = argparse.ArgumentParser(description=description)
+    parser = argparse.ArgumentParser(description=description, parents=parents)
     parser.add_argument(
         "--quick", action="store_true", help="run 2 short rounds instead of 5 long ones"
     )

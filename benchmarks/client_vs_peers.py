@@ -1,6 +1,6 @@
 """Throughput of an application that joins as a client, against the fastest common alternative.
 
-    python benchmarks/client_vs_peers.py [--quick] [--json] [--save]
+    python benchmarks/client_vs_peers.py [--quick] [--json] [--save | WORD...]
 
 These are the rows of the README's chart; `make chart` installs the peers and redraws it. microos
 runs as the guides recommend: three `microos-node` daemons with data directories, and applications
@@ -9,25 +9,33 @@ that join with `client=True`. All asyncio processes use uvloop, and values are 1
 | claim | microos | peers |
 |---|---|---|
 | `kv.get`, `kv.put` | quorum reads and writes, three replicas | GET and SET on one Redis server |
+| `kv.put.replicated` | the same writes | SET and `WAIT 1` in one pipeline, with two replicas |
+| `kv.near` | reads from the near cache | GET |
 | `kv.incr` | `Bucket.incr` | INCR |
 | `rpc` | `node.call` of an echo endpoint | gRPC, HTTP with aiohttp, NATS request-reply |
+| `fastapi` | an endpoint that reads one key, under uvicorn and wrk | the same with redis-py |
 | `lock.free` | an uncontended lock, committed to disk by Raft | redis-py's `Lock`, in memory |
 
 The number in a claim is the number of operations in flight; `rpc.1MiB` has four. The Redis clients
 are redis-py with hiredis and Valkey GLIDE. The table lists every peer, and the chart the fastest.
+
+If you pass words, only the claims whose names contain one of them are run.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import random
+import re
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
+from functools import partial
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -40,6 +48,8 @@ from _harness import (
     SEED,
     Claim,
     Comparison,
+    Round,
+    Side,
     Work,
     free_ports,
     machine,
@@ -64,15 +74,22 @@ KEYS = [f"key:{number:04}" for number in range(1000)]
 CONTENTS = dict.fromkeys(KEYS, VALUE)
 
 REDIS, RPC = ("redis-py", "glide"), ("grpc", "aiohttp", "nats")
+REPLICATED_REDIS = ("redis-py-wait", "glide-wait")
 CLAIMS = [
     Claim(name, f"{ours}:{operation}", f"{peer}:{operation}", in_flight)
     for name, ours, peers, operation, in_flight in (
         ("kv.get.1.asyncio", "ours", REDIS, "get", 1),
         ("kv.get.64.asyncio", "ours", REDIS, "get", 64),
         ("kv.put.64.asyncio", "ours", REDIS, "put", 64),
+        ("kv.put.replicated.1", "ours", REPLICATED_REDIS, "put", 1),
+        ("kv.put.replicated.64", "ours", REPLICATED_REDIS, "put", 64),
         ("kv.incr.1.asyncio", "ours", REDIS, "incr", 1),
         ("kv.get.1.threads", "ours-threads", ["redis-threads"], "get", 1),
         ("kv.put.1.threads", "ours-threads", ["redis-threads"], "put", 1),
+        ("kv.near.1.asyncio", "ours-near", ["redis-py"], "get", 1),
+        ("kv.near.1.threads", "ours-near-threads", ["redis-threads"], "get", 1),
+        ("fastapi.1", "ours-fastapi", ["redis-fastapi"], "get", 1),
+        ("fastapi.32", "ours-fastapi", ["redis-fastapi"], "get", 32),
         ("rpc.1.asyncio", "ours", RPC, "echo", 1),
         ("rpc.64.asyncio", "ours", RPC, "echo", 64),
         # With its envelope, 1 MiB exceeds the default message limit of NATS.
@@ -121,6 +138,23 @@ async def serve_forever() -> None:
     await asyncio.Event().wait()
 
 
+async def serve_fastapi(get: Callable[[str], Awaitable[object]], port: str) -> None:
+    """Serve an endpoint that reads one key."""
+    import fastapi  # Deferred, because the other processes don't need them.
+    import uvicorn
+
+    application = fastapi.FastAPI()
+
+    @application.get("/{name}")
+    async def read(name: str) -> dict[str, bool]:
+        return {"found": await get(name) is not None}
+
+    config = uvicorn.Config(application, HOST, int(port), http="httptools", log_level="warning")
+    with socket.create_server((HOST, int(port))) as listener:
+        print("ready", flush=True)
+        await uvicorn.Server(config).serve([listener])
+
+
 # microos.
 
 
@@ -151,6 +185,34 @@ def our_blocking_client(seeds: str) -> None:
         serve_rounds_with_threads(store_operations(bucket.get, bucket.put))
 
 
+async def our_near_client(seeds: str) -> None:
+    async with microos.aio.open(settings=client_settings(seeds), client=True) as node:
+        await node.wait_ready(60.0)
+        bucket = node.kv.bucket("near-asyncio", bytes, near_cache=True)
+        await bucket.put_many(CONTENTS)
+        for name in KEYS:
+            await bucket.get(name)
+        await serve_rounds(**store_operations(bucket.get, bucket.put))
+
+
+def our_blocking_near_client(seeds: str) -> None:
+    with microos.blocking.open(settings=client_settings(seeds), client=True) as node:
+        node.wait_ready(60.0)
+        bucket = node.kv.bucket("near-threads", bytes, near_cache=True)
+        bucket.put_many(CONTENTS)
+        for name in KEYS:
+            bucket.get(name)
+        serve_rounds_with_threads(store_operations(bucket.get, bucket.put))
+
+
+async def our_fastapi(seeds: str, port: str) -> None:
+    async with microos.aio.open(settings=client_settings(seeds), client=True) as node:
+        await node.wait_ready(60.0)
+        bucket = node.kv.bucket("values", bytes)
+        await bucket.put_many(CONTENTS)
+        await serve_fastapi(bucket.get, port)
+
+
 def client_settings(seeds: str) -> microos.Settings:
     return microos.Settings.load(seeds=tuple(seeds.split(",")), preset="lan")
 
@@ -174,12 +236,44 @@ def redis_blocking_client(port: str) -> None:
     serve_rounds_with_threads(store_operations(client.get, client.set))
 
 
-async def glide_client(port: str) -> None:
+async def redis_fastapi(redis_port: str, port: str) -> None:
+    async with import_module("redis.asyncio").Redis(host=HOST, port=int(redis_port)) as client:
+        await client.mset(CONTENTS)
+        await serve_fastapi(client.get, port)
+
+
+async def replicated_redis_client(port: str) -> None:
+    async with import_module("redis.asyncio").Redis(host=HOST, port=int(port)) as client:
+
+        def put(name: str, value: bytes, replicas: int = 1) -> Any:
+            # A timeout of 0 makes WAIT block until the replicas have the write.
+            return client.pipeline(transaction=False).set(name, value).wait(replicas, 0).execute()
+
+        await put(key(0), VALUE, replicas=2)
+        await serve_rounds(**store_operations(client.get, put))
+
+
+async def connect_glide(port: str) -> Any:
     glide = import_module("glide")
     addresses = [glide.NodeAddress(HOST, int(port))]
-    client = await glide.GlideClient.create(
+    return await glide.GlideClient.create(
         glide.GlideClientConfiguration(addresses, request_timeout=5000)
     )
+
+
+async def replicated_glide_client(port: str) -> None:
+    client, batch = await connect_glide(port), import_module("glide").Batch
+
+    def put(name: str, value: bytes, replicas: int = 1) -> Any:
+        commands = batch(is_atomic=False).set(name, value).wait(replicas, 0)
+        return client.exec(commands, raise_on_error=True)
+
+    await put(key(0), VALUE, replicas=2)
+    await serve_rounds(**store_operations(client.get, put))
+
+
+async def glide_client(port: str) -> None:
+    client = await connect_glide(port)
     await client.mset(CONTENTS)
     await serve_rounds(
         **store_operations(client.get, client.set),
@@ -247,57 +341,107 @@ async def nats_client(port: str) -> None:
 
 # The main process.
 
-EntryPoint = Callable[[str], Coroutine[Any, Any, None] | None]
+EntryPoint = Callable[..., Coroutine[Any, Any, None] | None]
 
-SERVERS: dict[str, tuple[EntryPoint, str]] = {
-    "our-server": (our_server, "seeds"),
-    "grpc-server": (grpc_server, "grpc"),
-    "aiohttp-server": (aiohttp_server, "http"),
-    "nats-responder": (nats_responder, "nats"),
+WORKERS: dict[str, tuple[EntryPoint, list[str]]] = {
+    "ours": (our_client, ["seeds"]),
+    "ours-threads": (our_blocking_client, ["seeds"]),
+    "ours-near": (our_near_client, ["seeds"]),
+    "ours-near-threads": (our_blocking_near_client, ["seeds"]),
+    "ours-fastapi": (our_fastapi, ["seeds", "ours-fastapi"]),
+    "ours-server": (our_server, ["seeds"]),
+    "redis-py": (redis_client, ["redis"]),
+    "redis-py-wait": (replicated_redis_client, ["primary"]),
+    "redis-threads": (redis_blocking_client, ["redis"]),
+    "redis-fastapi": (redis_fastapi, ["redis", "redis-fastapi"]),
+    "glide": (glide_client, ["redis"]),
+    "glide-wait": (replicated_glide_client, ["primary"]),
+    "grpc": (grpc_client, ["grpc"]),
+    "grpc-server": (grpc_server, ["grpc"]),
+    "aiohttp": (aiohttp_client, ["http"]),
+    "aiohttp-server": (aiohttp_server, ["http"]),
+    "nats": (nats_client, ["nats"]),
+    "nats-server": (nats_responder, ["nats"]),
 }
-CLIENTS: dict[str, tuple[EntryPoint, str]] = {
-    "ours": (our_client, "seeds"),
-    "ours-threads": (our_blocking_client, "seeds"),
-    "redis-py": (redis_client, "redis"),
-    "redis-threads": (redis_blocking_client, "redis"),
-    "glide": (glide_client, "redis"),
-    "grpc": (grpc_client, "grpc"),
-    "aiohttp": (aiohttp_client, "http"),
-    "nats": (nats_client, "nats"),
-}
-"""Maps each process name to its entry point and the address that it receives as its argument."""
+"""Maps each Python process to its entry point and the addresses that it receives as arguments.
+
+`NAME-server` responds to the calls of `NAME`.
+"""
 
 
-def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
-    # The logs are left behind if the run fails.
-    folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
-    redis, nats, grpc, http, *nodes = map(str, free_ports(7))
-    seeds = ",".join(f"{HOST}:{port}" for port in nodes)
-    addresses = {"seeds": seeds, "redis": redis, "nats": nats, "grpc": grpc, "http": http}
+class Wrk:
+    """A side that is an HTTP server, with wrk as its load generator."""
+
+    def __init__(self, name: str, port: str) -> None:
+        self.name = name
+        self._url = f"http://{HOST}:{port}/{key(0)}"
+
+    def round(self, in_flight: int, seconds: float) -> Round:
+        duration = f"-d{max(1, round(seconds))}s"  # wrk accepts only whole seconds.
+        command = ["wrk", "-t1", f"-c{in_flight}", duration, "--latency", self._url]
+        output = subprocess.check_output(command, text=True)
+        if "Non-2xx" in output or "Socket errors" in output:
+            raise RuntimeError(f"requests to {self.name} failed:\n{output}")
+        [rate] = re.findall(r"Requests/sec: +(\S+)", output)
+        percentiles = re.findall(r"^ +(?:50|99)% +([\d.]+)(\w+)", output, re.MULTILINE)
+        milliseconds = {"us": 0.001, "ms": 1.0, "s": 1000.0}
+        return Round(float(rate), *(float(n) * milliseconds[unit] for n, unit in percentiles))
+
+
+def external_servers() -> tuple[dict[str, str], dict[str, dict[str, list[str]]]]:
+    """Return the addresses by name, and for each the commands that serve it, by port."""
+    ports = map(str, free_ports(12))
+    names = ("redis", "primary", "nats", "grpc", "http", "ours-fastapi", "redis-fastapi")
+    addresses = {name: next(ports) for name in names}
+    nodes, replicas = ([next(ports) for _ in range(count)] for count in (3, 2))
+    seeds = addresses["seeds"] = ",".join(f"{HOST}:{port}" for port in nodes)
+    single, primary, nats = addresses["redis"], addresses["primary"], addresses["nats"]
     daemon = [str(Path(sys.executable).with_name("microos-node")), "--preset", "lan"]
-    commands = {
-        redis: ["redis-server", "--bind", HOST, "--port", redis, "--save", ""],
-        nats: ["nats-server", "--addr", HOST, "--port", nats],
-        **{
+    redis = ["redis-server", "--bind", HOST, "--save", "", "--repl-diskless-sync-delay", "0"]
+    return addresses, {
+        "seeds": {
             port: [*daemon, "--bind", f"{HOST}:{port}", "--join", seeds, "--data-dir", "data"]
             for port in nodes
         },
+        "redis": {single: [*redis, "--port", single]},
+        "primary": {primary: [*redis, "--port", primary]}
+        | {port: [*redis, "--port", port, "--replicaof", HOST, primary] for port in replicas},
+        "nats": {nats: ["nats-server", "--addr", HOST, "--port", nats]},
+    }
+
+
+def benchmark(
+    claims: Sequence[Claim], rounds: int, seconds: float, report: Callable[[str], None]
+) -> list[Comparison]:
+    # The logs are left behind if the run fails.
+    folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
+    operations: dict[str, set[str]] = {}
+    for side in (side for claim in claims for side in (claim.ours, claim.peer)):
+        name, operation = side.split(":")
+        operations.setdefault(name, set()).add(operation)
+    addresses, servers = external_servers()
+    commands = {
+        port: command
+        for name in operations
+        for address in WORKERS[name][1]
+        for port, command in servers.get(address, {}).items()
     }
     with ExitStack() as stack:
         for port, command in commands.items():
             stack.enter_context(running(command, folder / port))
         eventually(lambda: all(map(is_listening, commands)), f"the servers in {folder} listen")
-        for name, (_, address) in SERVERS.items():
-            server(stack, folder, __file__, name, addresses[address])
-        clients = {
-            name: worker(stack, folder, __file__, name, addresses[address])
-            for name, (_, address) in CLIENTS.items()
-        }
-        sides = {}
-        for side in (name for claim in CLAIMS for name in (claim.ours, claim.peer)):
-            client, operation = side.split(":")
-            sides[side] = clients[client].for_operation(operation)
-        results = measure(CLAIMS, sides, rounds, seconds, report)
+        sides: dict[str, Side] = {}
+        for name, used in operations.items():
+            arguments = [addresses[address] for address in WORKERS[name][1]]
+            if name.endswith("-fastapi"):
+                server(stack, folder, __file__, name, *arguments)
+                sides[f"{name}:get"] = Wrk(name, addresses[name])
+                continue
+            if used & {"echo", "large"}:
+                server(stack, folder, __file__, f"{name}-server", *arguments)
+            client = worker(stack, folder, __file__, name, *arguments)
+            sides |= {f"{name}:{each}": client.for_operation(each) for each in sorted(used)}
+        results = measure(claims, sides, rounds, seconds, report)
     shutil.rmtree(folder)
     return results
 
@@ -313,7 +457,16 @@ def versions() -> list[str]:
         subprocess.check_output([name, "--version"], text=True).split()
         for name in ("redis-server", "nats-server")
     )
-    packages = ("redis", "hiredis", "valkey-glide", "grpcio", "aiohttp", "nats-py", "uvloop")
+    packages: tuple[str, ...] = (
+        "redis",
+        "hiredis",
+        "valkey-glide",
+        "grpcio",
+        "aiohttp",
+        "nats-py",
+        "uvloop",
+    )
+    packages += ("fastapi", "uvicorn", "httptools")
     return [
         f"redis-server {redis[2].removeprefix('v=')}",
         f"nats-server {nats[1].removeprefix('v')}",
@@ -323,10 +476,18 @@ def versions() -> list[str]:
 
 def main() -> int:
     if sys.argv[1:2] == ["--worker"]:
-        program, _ = (SERVERS | CLIENTS)[sys.argv[2]]
-        if (coroutine := program(sys.argv[3])) is not None:
+        program, _ = WORKERS[sys.argv[2]]
+        if (coroutine := program(*sys.argv[3:])) is not None:
             uvloop.run(coroutine)
         return 0
+    selection = argparse.ArgumentParser(add_help=False)
+    selection.add_argument("words", nargs="*", help="run only claims that contain one of these")
+    words = selection.parse_known_args()[0].words
+    claims = [claim for claim in CLAIMS if not words or any(word in claim.name for word in words)]
+    if not claims:
+        selection.error(f"no claim matches; choose from {sorted({c.name for c in CLAIMS})}")
+    if words and "--save" in sys.argv:
+        selection.error("--save needs all claims; omit the words")
     extend_path()
     try:
         about = machine(*versions())
@@ -334,7 +495,14 @@ def main() -> int:
         print(f"a peer is not installed ({error}); run `make chart`", file=sys.stderr)
         return 1
     description = "Compare a microos client with Redis, gRPC, HTTP and NATS."
-    return run(description, "client_vs_peers.txt", about, benchmark, seconds=1.0)
+    return run(
+        description,
+        "client_vs_peers.txt",
+        about,
+        partial(benchmark, claims),
+        seconds=1.0,
+        parents=[selection],
+    )
 
 
 if __name__ == "__main__":
