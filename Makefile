@@ -120,7 +120,7 @@ fuzz: $(READY)
 	$(BIN)/python -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 chart: $(READY) .venv/group-bench
-	tests/servers/fetch redis-server nats-server wrk
+	tests/servers/fetch redis-server nats-server etcd-server wrk
 	$(BIN)/python benchmarks/client_vs_peers.py --save
 
 bench: $(READY) .venv/group-bench

@@ -29,7 +29,8 @@ SECTIONS = {
         "rpc.64.asyncio": "100 bytes, 64 concurrently",
         "rpc.1MiB.asyncio": "1 MiB, 4 concurrently",
     },
-    "Locks (microos: replicated, on disk; Redis: one server, in memory)": {
+    "Locks (microos and etcd: three replicas on disk; Redis: one server, in memory)": {
+        "lock.etcd.asyncio": "Acquire and release",
         "lock.free.asyncio": "Acquire and release",
     },
 }
@@ -37,6 +38,7 @@ PEERS = {
     "redis-py": "Redis (redis-py)",
     "redis-threads": "Redis (redis-py)",
     "glide": "Redis (GLIDE client)",
+    "etcd": "etcd",
     "grpc": "gRPC",
     "aiohttp": "HTTP (aiohttp)",
     "nats": "NATS",

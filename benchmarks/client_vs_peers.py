@@ -15,6 +15,7 @@ that join with `client=True`. All asyncio processes use uvloop, and values are 1
 | `rpc` | `node.call` of an echo endpoint | gRPC, HTTP with aiohttp, NATS request-reply |
 | `fastapi` | an endpoint that reads one key, under uvicorn and wrk | the same with redis-py |
 | `lock.free` | an uncontended lock, committed to disk by Raft | redis-py's `Lock`, in memory |
+| `lock.etcd` | the same lock | Lock and Unlock on the leader of three etcd members, one lease |
 
 The number in a claim is the number of operations in flight; `rpc.1MiB` has four. The Redis clients
 are redis-py with hiredis and Valkey GLIDE. The table lists every peer, and the chart the fastest.
@@ -43,6 +44,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
+import _etcd
 import uvloop
 from _harness import (
     SEED,
@@ -95,6 +97,7 @@ CLAIMS = [
         # With its envelope, 1 MiB exceeds the default message limit of NATS.
         ("rpc.1MiB.asyncio", "ours", ["grpc", "aiohttp"], "large", 4),
         ("lock.free.asyncio", "ours", ["redis-py"], "lock", 1),
+        ("lock.etcd.asyncio", "ours", ["etcd"], "lock", 1),
     )
     for peer in peers
 ]
@@ -281,6 +284,12 @@ async def glide_client(port: str) -> None:
     )
 
 
+async def etcd_client(addresses: str) -> None:
+    async with _etcd.connect(addresses.split(",")) as client:
+        lease_id = await client.grant_lease(3600)
+        await serve_rounds(lock=lock_operation(lambda name: client.lock(name, lease_id)))
+
+
 async def grpc_server(port: str) -> None:
     grpc = import_module("grpc")
 
@@ -356,6 +365,7 @@ WORKERS: dict[str, tuple[EntryPoint, list[str]]] = {
     "redis-fastapi": (redis_fastapi, ["redis", "redis-fastapi"]),
     "glide": (glide_client, ["redis"]),
     "glide-wait": (replicated_glide_client, ["primary"]),
+    "etcd": (etcd_client, ["etcd"]),
     "grpc": (grpc_client, ["grpc"]),
     "grpc-server": (grpc_server, ["grpc"]),
     "aiohttp": (aiohttp_client, ["http"]),
@@ -430,6 +440,8 @@ def benchmark(
         for port, command in commands.items():
             stack.enter_context(running(command, folder / port))
         eventually(lambda: all(map(is_listening, commands)), f"the servers in {folder} listen")
+        if "etcd" in operations:
+            addresses["etcd"] = ",".join(_etcd.start(stack, folder))
         sides: dict[str, Side] = {}
         for name, used in operations.items():
             arguments = [addresses[address] for address in WORKERS[name][1]]
@@ -470,6 +482,7 @@ def versions() -> list[str]:
     return [
         f"redis-server {redis[2].removeprefix('v=')}",
         f"nats-server {nats[1].removeprefix('v')}",
+        _etcd.version(),
         *(f"{name} {version(name)}" for name in packages),
     ]
 
@@ -494,7 +507,7 @@ def main() -> int:
     except (FileNotFoundError, PackageNotFoundError) as error:
         print(f"a peer is not installed ({error}); run `make chart`", file=sys.stderr)
         return 1
-    description = "Compare a microos client with Redis, gRPC, HTTP and NATS."
+    description = "Compare a microos client with Redis, etcd, gRPC, HTTP and NATS."
     return run(
         description,
         "client_vs_peers.txt",

@@ -21,7 +21,6 @@ Requires `etcd` (Debian: etcd-server) and grpcio (`pip install --group bench`).
 from __future__ import annotations
 
 import asyncio
-import importlib
 import importlib.util
 import json
 import random
@@ -30,12 +29,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
+import _etcd
 import msgspec
 from _harness import (
     SEED,
@@ -169,121 +168,29 @@ class MicroosCluster:
         return process.stdout.readline() or b"false"
 
 
-# etcd, with a minimal protobuf codec.
+# etcd.
 
 
-def field(number: int, content: bytes) -> bytes:
-    """Encode a length-delimited protobuf field. Only small field numbers and lengths work."""
-    assert len(content) < 1 << 14
-    low, high = len(content) & 0x7F, len(content) >> 7
-    size = bytes([low | 0x80, high]) if high else bytes([low])
-    return bytes([number << 3 | 2]) + size + content
+async def etcd_round(addresses: list[str], name: str, in_flight: int, seconds: float) -> Round:
+    text = value().encode()
+    async with _etcd.connect(addresses) as client:
+        leases = [await client.grant_lease(60) for _ in range(in_flight)]  # One for each caller.
 
+        async def put(number: int) -> None:
+            await client.put(b"k%d" % (number % KEYS), text)
 
-def integer(number: int, value: int) -> bytes:
-    """Encode a varint protobuf field."""
-    encoded = bytearray([number << 3])
-    while value > 0x7F:
-        encoded.append(value & 0x7F | 0x80)
-        value >>= 7
-    return bytes([*encoded, value])
+        async def lock(number: int) -> None:
+            async with client.lock("bench", leases[number % in_flight]):
+                pass
 
-
-def fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Yield the fields of a protobuf message as integers, or bytes for nested messages."""
-    position = 0
-
-    def varint() -> int:
-        nonlocal position
-        found = shift = 0
-        while True:
-            byte = message[position]
-            position += 1
-            found |= (byte & 0x7F) << shift
-            shift += 7
-            if byte < 0x80:
-                return found
-
-    while position < len(message):
-        tag = varint()
-        if tag & 7 == 0:
-            yield tag >> 3, varint()
-        else:
-            assert tag & 7 == 2, f"expected an integer or bytes, got wire type {tag & 7}"
-            size = varint()
-            yield tag >> 3, message[position : position + size]
-            position += size
-
-
-class EtcdCluster:
-    """Three etcd processes and a client of their leader."""
-
-    def __init__(self, folder: Path, ports: list[int], stack: ExitStack) -> None:
-        self._grpc: Any = importlib.import_module("grpc")
-        self._clients = ports[:3]
-        peers = [f"e{n}=http://127.0.0.1:{port}" for n, port in enumerate(ports[3:])]
-        for number, (client, peer) in enumerate(zip(ports, peers, strict=False)):
-            name, peer_url = peer.split("=")
-            url = f"http://127.0.0.1:{client}"
-            command = ["etcd", "--name", name, "--data-dir", str(folder / name / "data")]
-            command += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
-            command += ["--initial-cluster", ",".join(peers), "--initial-cluster-state", "new"]
-            stack.enter_context(running([*command, "--log-level", "error"], folder / f"e{number}"))
-        self._text = value().encode()
-
-    def wait(self) -> None:
-        """Wait for a leader."""
-        asyncio.run(self._leader())
-
-    def round(self, work: str, in_flight: int, seconds: float) -> Round:
-        return asyncio.run(self._round(work, in_flight, seconds))
-
-    async def _round(self, name: str, in_flight: int, seconds: float) -> Round:
-        leader = await self._leader()
-        async with self._grpc.aio.insecure_channel(f"127.0.0.1:{leader}") as channel:
-            call = channel.unary_unary("/etcdserverpb.KV/Put")
-            grant = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
-            acquire = channel.unary_unary("/v3lockpb.Lock/Lock")
-            release = channel.unary_unary("/v3lockpb.Lock/Unlock")
-            # The first call also connects. Each caller needs its own lease.
-            granted = [dict(fields(await grant(integer(1, 60)))) for _ in range(in_flight)]
-
-            async def put(number: int) -> object:
-                return await call(field(1, b"k%d" % (number % KEYS)) + field(2, self._text))
-
-            async def lock(number: int) -> None:
-                lease = granted[number % in_flight][2]
-                assert isinstance(lease, int)
-                key = dict(fields(await acquire(field(1, b"bench") + integer(2, lease))))[2]
-                assert isinstance(key, bytes)
-                await release(field(1, key))
-
-            work = {"put": put, "lock": lock}[name]
-            latencies: list[float] = []
-            started = time.perf_counter()
-            until = started + seconds
-            await asyncio.gather(
-                *(repeat_work(work, n, in_flight, until, latencies) for n in range(in_flight))
-            )
-            return summarize(latencies, time.perf_counter() - started)
-
-    async def _leader(self) -> int:
-        """Return the client port of the member that reports itself as the leader."""
-        until = time.monotonic() + STARTUP_TIMEOUT
-        while time.monotonic() < until:
-            for port in self._clients:
-                async with self._grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-                    status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
-                    try:
-                        response = dict(fields(await status(b"", timeout=1.0)))
-                    except self._grpc.aio.AioRpcError:
-                        continue
-                header = response.get(1, b"")
-                assert isinstance(header, bytes)
-                if response.get(4) and response.get(4) == dict(fields(header)).get(2):
-                    return port
-        raise TimeoutError(f"etcd elected no leader within {STARTUP_TIMEOUT:g} s")
+        work = {"put": put, "lock": lock}[name]
+        latencies: list[float] = []
+        started = time.perf_counter()
+        until = started + seconds
+        await asyncio.gather(
+            *(repeat_work(work, n, in_flight, until, latencies) for n in range(in_flight))
+        )
+        return summarize(latencies, time.perf_counter() - started)
 
 
 # The main process.
@@ -293,18 +200,18 @@ def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> lis
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
     try:
         with ExitStack() as stack:
-            ports = free_ports(9)
-            ours, etcd = (
-                MicroosCluster(folder, ports[:3], stack),
-                EtcdCluster(folder, ports[3:], stack),
-            )
+            ours = MicroosCluster(folder, free_ports(3), stack)
             ours.wait()
-            etcd.wait()
+            addresses = _etcd.start(stack, folder)
+
+            def etcd(work: str, in_flight: int, seconds: float) -> Round:
+                return asyncio.run(etcd_round(addresses, work, in_flight, seconds))
+
             sides = {
                 "ours": Workload("ours", partial(ours.round, "put")),
                 "ours-lock": Workload("ours-lock", partial(ours.round, "lock")),
-                "etcd": Workload("etcd", partial(etcd.round, "put")),
-                "etcd-lock": Workload("etcd-lock", partial(etcd.round, "lock")),
+                "etcd": Workload("etcd", partial(etcd, "put")),
+                "etcd-lock": Workload("etcd-lock", partial(etcd, "lock")),
             }
             return measure(CLAIMS, sides, rounds, seconds, report)
     finally:
@@ -317,8 +224,7 @@ def main() -> int:
     if shutil.which("etcd") is None or importlib.util.find_spec("grpc") is None:
         print("needs etcd (Debian: etcd-server) and pip install --group bench", file=sys.stderr)
         return 1
-    etcd = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
-    about = machine(etcd.splitlines()[0])
+    about = machine(_etcd.version())
     return run(
         "Compare durable writes in microos and etcd.", "consensus_vs_peers.txt", about, benchmark
     )
