@@ -162,7 +162,6 @@ def count_constructor_lines(cls: ast.ClassDef) -> int:
                 "Bucket": 35,  # A public handle, with one documented method per operation.
                 "ConsumerCore": 35,  # A sans-I/O core, like those in `PROTOCOL_CORES`.
                 "LinkManager": 42,  # Dialing and accepting race for the same link to each peer.
-                "StoreDriver": 33,  # The hot path of the store, with a method per operation.
             },
         ),
         (count_attributes, 30, {}),

@@ -10,10 +10,12 @@ otherwise wake an idle process.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import NoReturn
 
 import trio
 
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 
 EARLY_WAKEUP_WINDOW = 0.02
@@ -49,3 +51,32 @@ class Alarm:
                 await self._moved.wait()
             if self._clock.now() >= self._deadline():
                 self._wake()
+
+
+class TimerAlarm(Alarm):
+    """An alarm that uses the clock's timers instead of a task, so that it works without trio."""
+
+    def __init__(
+        self, clock: Clock, deadline: Callable[[], float], wake: Callable[[], None]
+    ) -> None:
+        super().__init__(clock, deadline, wake)
+        self._armed = inf
+        self._cancel: Callable[[], None] = do_nothing
+
+    def moved(self) -> None:
+        deadline = self._deadline()
+        if deadline < self._armed:
+            self._cancel()
+            self._armed = deadline
+            self._cancel = self._clock.call_at(deadline, self._ring)
+
+    def stop(self) -> None:
+        """Cancel the timer permanently."""
+        self._cancel()
+        self._armed = -inf
+
+    def _ring(self) -> None:
+        self._armed = inf
+        if self._clock.now() >= self._deadline():
+            self._wake()
+        self.moved()

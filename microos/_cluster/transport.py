@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from microos._base.hashing import label_hash
+from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.calls.driver import CallDriver
@@ -71,7 +72,7 @@ class NodeTransport:
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the role-dependent channels. Frames without a handler are dropped."""
         self.calls = CallDriver(
-            clock=self._clock,
+            scheduler=TrioScheduler(self._clock),
             send=self._send_calls,
             is_backlogged=lambda node_id, resume: self.links.is_backlogged(node_id, resume),
             on_error=telemetry.internal_error,

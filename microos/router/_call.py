@@ -365,7 +365,7 @@ class CallDispatcher:
         attempt: RoutedAttempt,
     ) -> ResponseFrame:
         """Send the request, and hedge it if the response is overdue."""
-        waiter = OutcomeWaiter()
+        waiter: OutcomeWaiter = self._kernel.calls.scheduler.waiter()
         cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = HedgeableRequest(
             call, body, endpoint, retry_state, attempt, cancel

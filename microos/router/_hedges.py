@@ -161,7 +161,7 @@ class HedgedRequest:
         if not self._defers_to_others(self._request.attempt, error):
             raise error
         self._request.attempt.failed(error, self._clock.now())
-        self._waiter = OutcomeWaiter()
+        self._waiter = self._kernel.calls.scheduler.waiter()
         return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:

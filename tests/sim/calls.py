@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
+from microos._base.scheduler import TrioScheduler
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos.errors import RemoteProtocolError
@@ -156,7 +157,9 @@ class HeapCalls(CallDriver):
     """The call driver of one process, running on the event heap."""
 
     def __init__(self, host: Host, exchange: Exchange) -> None:
-        super().__init__(clock=host.clock, send=self._send_frames, on_error=_fail)
+        super().__init__(
+            scheduler=TrioScheduler(host.clock), send=self._send_frames, on_error=_fail
+        )
         self._alarm = HeapAlarm(host.clock, lambda: self._next, self._wake)
         self.host = host
         self.boot = host.boot_id

@@ -60,6 +60,7 @@ class _HeapKernel:
         self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
         self.metrics = Registry()
+        self.recorder = None  # Operations are started with `post`, which records no spans.
         self.set_in_sync_epoch = set_in_sync_epoch
         self.spawn = self.on_change = self.on_start = _ignore
         self.add_condition = self.add_handover = self.set_fill_progress = _ignore

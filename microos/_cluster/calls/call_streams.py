@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
 from microos._base.codec import encode
+from microos._base.scheduler import Scheduler
 from microos._base.types import NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.incoming import HandlerStreams
@@ -29,7 +29,7 @@ class CallStreams:
         pump: Executes the pending effects of a peer's connection.
     """
 
-    _clock: Clock
+    _scheduler: Scheduler
     _post: Callable[..., Callable[[], None]]
     _pump: Callable[[CallPeer], None]
 
@@ -44,7 +44,7 @@ class CallStreams:
         Args:
             post: `CallDriver.post`, with every argument bound except `done` and `on_start`.
         """
-        waiter = OutcomeWaiter()
+        waiter: OutcomeWaiter = self._scheduler.waiter()
         disconnect: Callable[[], None] = do_nothing
         cancel: Callable[[], None] = do_nothing
 
@@ -134,5 +134,5 @@ class CallStreams:
     ) -> Callable[[], None]:
         """Request the next batch of a stream's items from the producer."""
         body = encode(PullRequest(call, from_caller, position))
-        deadline = self._clock.now() + timeout
+        deadline = self._scheduler.now() + timeout
         return self._post(peer.node_id, endpoint, body, deadline, done, peer=peer)

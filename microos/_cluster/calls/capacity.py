@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 
-import trio
-
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
+from microos._base.scheduler import Waiter
 from microos._cluster.statistics import QueueStatistics
 from microos.errors import OverloadedError
 
@@ -17,33 +18,43 @@ class WeightedSemaphore:
     Args:
         name: Identifies the semaphore in the node's statistics and in error messages.
         total: The number of units that can be held concurrently.
+        waiter: `Scheduler.waiter`, if the semaphore is used outside the node's event loop.
     """
 
-    def __init__(self, name: str, clock: Clock, total: int) -> None:
+    def __init__(
+        self, name: str, clock: Clock, total: int, waiter: Callable[[], Waiter[None]] = Waiter
+    ) -> None:
         self._name = name
         self._clock = clock
         self._total = total
+        self._waiter = waiter
         self.used = 0
-        self._waiting: OrderedDict[trio.Event, int] = OrderedDict()
+        self._waiting: OrderedDict[Waiter[None], int] = OrderedDict()
         self._timeouts = 0
 
+    def try_acquire(self, units: int) -> bool:
+        """Acquire `units` if that is possible without blocking, and return whether it was."""
+        if self._waiting or (self.used + units > self._total and self.used):
+            return False
+        self.used += units
+        return True
+
     async def acquire(self, deadline: float, units: int = 1) -> None:
-        """Acquire `units`, blocking if necessary. This is a trio checkpoint only if it blocks.
+        """Acquire `units`, blocking if necessary. This is a checkpoint only if it blocks.
 
         A request that exceeds the total capacity is granted once no other units are held.
 
         Raises:
             OverloadedError: If the deadline expires before the units are available.
         """
-        if not self._waiting and self._fits(units):
-            self.used += units
+        if self.try_acquire(units):
             return
-        granted = trio.Event()
+        granted = self._waiter()
         self._waiting[granted] = units
         try:
             with self._clock.timeout_at(deadline):
-                await granted.wait()
-            if not granted.is_set() or self._clock.now() >= deadline:
+                await granted.wait(do_nothing)
+            if not granted.is_settled or self._clock.now() >= deadline:
                 self._timeouts += 1
                 raise OverloadedError(
                     "the operation was not started: its deadline expired in this node's "
@@ -52,7 +63,7 @@ class WeightedSemaphore:
                 )
         except BaseException:
             self._waiting.pop(granted, None)
-            self.release(units if granted.is_set() else 0)
+            self.release(units if granted.is_settled else 0)
             raise
 
     def release(self, units: int = 1) -> None:
@@ -62,7 +73,7 @@ class WeightedSemaphore:
         while waiting and self._fits(next(iter(waiting.values()))):
             granted, requested = waiting.popitem(last=False)
             self.used += requested
-            granted.set()
+            granted.settle(None)
 
     def _fits(self, units: int) -> bool:
         return self.used + units <= self._total or not self.used

@@ -27,8 +27,8 @@ import trio
 from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
 from microos._base.handle import call_depth
+from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.call_streams import CallStreams
@@ -79,13 +79,13 @@ class CallDriver:
     def __init__(
         self,
         *,
-        clock: Clock,
+        scheduler: Scheduler,
         send: Send,
         on_error: Callable[[str, Exception], None],
         name_of: Callable[[NodeId], str] = str,
         is_backlogged: Callable[[NodeId, Callable[[], None]], bool] = lambda node, resume: False,
     ) -> None:
-        self._clock = clock
+        self.scheduler = scheduler
         self._send = send
         self._is_backlogged = is_backlogged
         self._on_error = on_error
@@ -95,14 +95,13 @@ class CallDriver:
         self._peers: dict[NodeId, CallPeer] = {}
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
-        self._streams = CallStreams(clock, self.post, self._pump)
+        self._streams = CallStreams(scheduler, self.post, self._pump)
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
-        self.handlers = HandlerSupervisor(clock, self._streams, self._pump_soon, on_error, nobody)
-        self._gathered: dict[CallPeer, None] = {}
-        """The peers to pump at the end of this event loop iteration."""
-        self._has_gathered = trio.Event()
+        self.handlers = HandlerSupervisor(
+            scheduler, self._streams, self._pump_soon, on_error, nobody
+        )
         self._next = inf
-        self._alarm = Alarm(clock, lambda: self._next, self._wake)
+        self._alarm = Alarm(scheduler, lambda: self._next, self._wake)
         self._queue_timeouts = 0
         self.serve_inline(items.ENDPOINT, self._streams.send_items)
         self.serve_inline(items.INTERNAL_ENDPOINT, self._streams.send_items)
@@ -180,7 +179,7 @@ class CallDriver:
                 endpoint,
                 body,
                 deadline=deadline,
-                now=self._clock.now(),
+                now=self.scheduler.now(),
                 attempt=attempt,
                 metadata=metadata,
                 flags=flags | call_depth.get() << DEPTH_SHIFT,
@@ -246,7 +245,7 @@ class CallDriver:
                 fail_if_peer_dead=fail_if_peer_dead,
             )
             return self._streams.attempt(endpoint, streams, post)
-        waiter = OutcomeWaiter()
+        waiter: OutcomeWaiter = self.scheduler.waiter()
         cancel = self.post(
             node_id,
             endpoint,
@@ -272,7 +271,7 @@ class CallDriver:
             RemoteProtocolError: If a frame violates the protocol.
         """
         peer = self._peer_of(node_id, boot)
-        receive, now = peer.connection.receive, self._clock.now()
+        receive, now = peer.connection.receive, self.scheduler.now()
         try:
             for body in bodies:
                 receive(body, now)
@@ -404,7 +403,7 @@ class CallDriver:
         if peer.other is None and self._is_backlogged(peer.node_id, partial(self._pump, peer)):
             return False
         was_blocked = connection.is_blocked
-        connection.resume(self._clock.now())
+        connection.resume(self.scheduler.now())
         if self.handlers.draining:
             self.handlers.progressed.set()
         count = len(peer.deferred)
@@ -456,21 +455,12 @@ class CallDriver:
         if in_flight <= BATCH_THRESHOLD or peer.gathered >= BATCH_SIZE_MAX:
             self._pump(peer)
         elif peer.gathered == 1:
-            self._gathered[peer] = None
-            self._has_gathered.set()
-
-    async def _pump_gathered(self) -> None:
-        while True:
-            await self._has_gathered.wait()
-            self._has_gathered = trio.Event()
-            gathered, self._gathered = self._gathered, {}
-            for peer in gathered:
-                self._pump(peer)
+            self.scheduler.call_soon(partial(self._pump, peer))
 
     def _forward(self, peer: CallPeer, frames: Sequence[bytes]) -> None:
         other = peer.other
         if other is not None:
-            now = self._clock.now()
+            now = self.scheduler.now()
             for frame in frames:
                 other.connection.receive(frame, now)
             self._pump(other)
@@ -484,7 +474,7 @@ class CallDriver:
 
     def _wake(self) -> None:
         """Expire all calls whose deadline has passed."""
-        now = self._clock.now()
+        now = self.scheduler.now()
         self._next = inf
         for peer in self._all_peers():
             if peer.connection.deadline <= now:
@@ -528,9 +518,10 @@ class CallDriver:
 
     async def run(self) -> None:
         """Enforce deadlines and run handlers, until cancelled."""
+        assert isinstance(self.scheduler, TrioScheduler)
         async with trio.open_nursery() as nursery:
             self.handlers.workers = TaskPool(nursery, partial(self._on_error, "calls"))
-            nursery.start_soon(self._pump_gathered)
+            nursery.start_soon(self.scheduler.run)
             try:
                 await self._alarm.run()
             finally:
@@ -546,7 +537,7 @@ class CallDriver:
         outside a call may run until the node exits.
         """
         self.handlers.draining = True
-        with self._clock.timeout_at(until):
+        with self.scheduler.timeout_at(until):
             while self.handlers.running > len(self.handlers.undrained_scopes) or any(
                 peer.connection.has_queued_responses for peer in self._all_peers()
             ):

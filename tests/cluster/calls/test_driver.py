@@ -13,6 +13,7 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.clock import SystemClock
+from microos._base.scheduler import TrioScheduler
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import IncomingCall
@@ -47,7 +48,9 @@ class Side:
         self.faults = 0
         self._chance = chance
         self._ratio = ratio
-        self.calls = CallDriver(clock=self.clock, send=self._send, on_error=self._fault)
+        self.calls = CallDriver(
+            scheduler=TrioScheduler(self.clock), send=self._send, on_error=self._fault
+        )
         self.calls.open(self.node)
         self.calls.serve_inline("inline", self._inline)
         self.calls.serve_inline("later", self._later)
@@ -219,7 +222,9 @@ async def test_a_call_made_while_a_restart_fails_earlier_ones_is_not_orphaned(
     autojump_clock: MockClock,
 ) -> None:
     clock, other = SystemClock(), NodeId("b")
-    calls = CallDriver(clock=clock, send=lambda node, frames: len(frames), on_error=print)
+    calls = CallDriver(
+        scheduler=TrioScheduler(clock), send=lambda node, frames: len(frames), on_error=print
+    )
     outcomes: list[Outcome] = []
 
     def call_again(outcome: Outcome) -> None:

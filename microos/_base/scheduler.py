@@ -1,0 +1,119 @@
+"""The small set of concurrency primitives that the data path is written against.
+
+Routing, retries, RPC and the store's coordinator run wherever their caller runs: in the node's trio
+loop, in an asyncio loop, or in a thread that blocks. They therefore wait, wake and set timers only
+through a `Scheduler`. This module implements it for trio, which also covers the simulator, and
+`_cluster/data_path/` implements it for asyncio and for threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
+from typing import Any, Generic, NoReturn, Protocol, TypeVar
+
+import trio
+
+from microos._base.clock import Clock
+from microos.errors import MicroosError
+
+T = TypeVar("T")
+
+
+class Cancellable(Protocol):
+    """The part of `trio.CancelScope` that every scheduler provides."""
+
+    def cancel(self) -> None: ...
+
+
+class Waiter(Generic[T]):
+    """Lets one task wait for one result.
+
+    This is on the hot path, so it parks and reschedules the task directly instead of using an
+    event.
+    """
+
+    is_settled = False
+    """Whether the result has arrived, even if the task hasn't resumed yet."""
+    result: T | MicroosError
+    _task: trio.lowlevel.Task | None = None
+
+    def settle(self, result: T | MicroosError) -> None:
+        """Wake the task with `result`. This must be called at most once."""
+        self.result, self.is_settled = result, True
+        if self._task is not None:
+            trio.lowlevel.reschedule(self._task)
+
+    async def wait(self, cancel: Callable[[], object]) -> T:
+        """Return the result, or raise it if it is an error. If cancelled, call `cancel`."""
+        if self.is_settled:
+            await trio.lowlevel.checkpoint()
+        else:
+
+            def abort(_: object) -> trio.lowlevel.Abort:
+                self._task = None
+                cancel()
+                return trio.lowlevel.Abort.SUCCEEDED
+
+            self._task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(abort)
+        if isinstance(self.result, MicroosError):
+            raise self.result
+        return self.result
+
+
+class Scheduler(Clock, Protocol):
+    """An event loop, on the node's clock. Unless noted, use it only from the loop's own thread."""
+
+    waiter: Callable[[], Waiter[Any]]
+
+    def timeout_at(self, at: float) -> AbstractContextManager[Any]:
+        """Return a `Cancellable` context manager that cancels its block at `at`."""
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Call `function` at the end of this event loop iteration."""
+
+    def call_threadsafe(self, function: Callable[[], object]) -> None:
+        """Like `call_soon`, but for use from the node's thread."""
+
+    def call_in_node(self, function: Callable[[], object]) -> None:
+        """Schedule `function` in the node's thread, without waiting for it."""
+
+    def in_node(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Run a coroutine in the node's thread, and return its result."""
+
+
+class TrioScheduler:
+    """Schedules work in the node's own event loop, while `run` is active."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.now, self.timer, self.wall = clock.now, clock.timer, clock.wall
+        self.call_at, self.sleep_until = clock.call_at, clock.sleep_until
+        self.timeout_at = clock.timeout_at
+        self.waiter: Callable[[], Waiter[Any]] = Waiter
+        self.nursery: trio.Nursery | None = None
+        """The nursery for the tasks of data connections, or None unless `run` is active."""
+        self._soon: list[Callable[[], object]] = []
+        self._has_work = trio.Event()
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        self._soon.append(function)
+        self._has_work.set()
+
+    call_threadsafe = call_in_node = call_soon
+
+    def in_node(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return coroutine
+
+    async def run(self) -> NoReturn:
+        try:
+            async with trio.open_nursery() as self.nursery:
+                while True:
+                    await self._has_work.wait()
+                    self._has_work = trio.Event()
+                    functions, self._soon = self._soon, []
+                    for function in functions:
+                        function()
+        finally:
+            self.nursery = None
+        raise AssertionError("the nursery can only exit with an exception")
