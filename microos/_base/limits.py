@@ -23,7 +23,7 @@ DATAGRAM_MAX = 64 * KIB
 DATAGRAM_MESSAGES = 256
 """A datagram with more messages than this is rejected as malformed."""
 
-FRAME_HEADER = 12
+FRAME_HEADER = 14
 FRAME_MAX = 4 * MIB
 """The maximum size of a frame body.
 

@@ -29,7 +29,6 @@ from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.types import BootId
 from microos._net.handshake import (
-    CHUNK,
     Bye,
     HandshakeConnection,
     Hello,
@@ -66,8 +65,11 @@ In that case, the peer's response may still be waiting unread in the socket.
 LINGER = 2.0
 """Seconds to keep reading from a link after it has been replaced."""
 
-WRITE_MAX = 256 * limits.KIB
-"""Frames are coalesced into writes of up to this many bytes. A larger frame is written alone."""
+WRITE_MAX = limits.RPC_WINDOW + limits.RPC_FRAME_MAX
+"""Frames are coalesced into writes of up to this many bytes. A larger frame is written alone.
+
+A window of RPC frames overshoots by up to one frame, and should still need only one write.
+"""
 
 CONTROL_FRAMES_MAX = 16
 """Maximum probes and acks queued per link. Bounds memory use if a peer probes but never reads."""
@@ -174,7 +176,7 @@ class PeerLink:
             try:
                 if self._deliver(frames, frame, calls):
                     return
-                data = await self.stream.receive_some(CHUNK)
+                data = await self.stream.receive_some(self.connection.reader.read_size)
                 if not data:
                     return
                 self._last_received = self._clock.now()

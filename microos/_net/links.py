@@ -171,7 +171,7 @@ class LinkManager:
             unknown, or a reconnect backoff is in effect. True doesn't guarantee delivery.
 
         Cost:
-            One CRC and one copy of the body, plus a system call if the socket is idle.
+            One checksum and one copy of the body, plus a system call if the socket is idle.
         """
         assert 0 < len(body) <= wire.BODY_MAX[channel]
         return self.send_each(node_id, channel, (body,), urgent=urgent, bulk=bulk) == 1

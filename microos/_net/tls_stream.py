@@ -21,7 +21,7 @@ from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
-"""Maximum bytes per read or write."""
+"""Maximum bytes per write, and the default read size."""
 
 CLOSE_TIMEOUT = 1.0
 """Seconds allowed for sending the close_notify alert."""
@@ -158,7 +158,7 @@ class TlsStream:
                 raise TlsError(str(error)) from error
             if data is not None:
                 break
-            data_in = await self._stream.receive_some(CHUNK)
+            data_in = await self._stream.receive_some(max(max_bytes, CHUNK))
             waited = True
             if not data_in:
                 # EOF without close_notify could be a truncation attack.

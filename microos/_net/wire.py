@@ -23,17 +23,17 @@ The preface is followed by frames:
 | 0 | 4 | body length, ≥ 1 |
 | 4 | 1 | channel |
 | 5 | 1 | flags: 2 skippable |
-| 6 | 2 | zero |
-| 8 | 4 | CRC-32 of bytes 0–7 and the body |
-| 12 | … | body |
+| 6 | 8 | checksum: the body's XXH3 hash, with bytes 0–5 as the seed |
+| 14 | … | body |
 
 A datagram is valid if its magic, version, label hash and tag or CRC are correct. A frame is valid
-if its length is within its channel's limit, its CRC is correct, and it is either on a known channel
-or marked as skippable.
+if its length is within its channel's limit, its checksum is correct, and it is either on a known
+channel or marked as skippable.
 
-The CRC is essential on plaintext links: in simulations without it, a single flipped bit violated
-Raft's Log Matching Property within two seconds. TLS has its own integrity protection, but encrypted
-links keep the CRC so that there is only one frame format.
+The checksum is essential on plaintext links: in simulations without it, a single flipped bit
+violated Raft's Log Matching Property within two seconds. Frames use XXH3 because it is about 15
+times as fast as zlib's CRC-32 on large bodies. TLS has its own integrity protection, but encrypted
+links keep the checksum so that there is only one frame format.
 """
 
 import struct
@@ -43,7 +43,7 @@ from enum import IntEnum
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import crc32
+from microos._base.hashing import crc32, xxh3
 from microos._base.types import BootId
 from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
@@ -62,13 +62,19 @@ FLAG_SKIPPABLE = 2
 
 _HEAD = struct.Struct("!2sBBIBQQ")
 _PREFACE = struct.Struct("!2sBBI")
-_FRAME = struct.Struct("!IBBHI")
-_FRAME_START = struct.Struct("!IBBH")
-"""A frame's header without the checksum."""
+_FRAME = struct.Struct("!IBBQ")
 _CRC = struct.Struct("!I")
 assert _HEAD.size == limits.DATAGRAM_HEADER
 assert _PREFACE.size == PREFACE_SIZE
 assert _FRAME.size == limits.FRAME_HEADER
+
+READ_SIZE = 64 * limits.KIB
+BULK_READ_SIZE = limits.RPC_WINDOW + limits.RPC_FRAME_MAX
+"""The read size in the middle of a large frame, which covers a full window of RPC frames.
+
+It isn't the default because `recv` allocates its whole buffer, and the C library may map a buffer
+of this size afresh for every read.
+"""
 
 HTTP_METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI", b"DELE", b"PATC", b"PRI ", b"CONN")
 HTTP_RESPONSE = (
@@ -204,10 +210,11 @@ def pack_frame(channel: int, body: bytes, flags: int = 0) -> bytes:
 
 def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterator[bytes]:
     """Yield one frame for each body."""
+    pack, kind = _FRAME.pack, channel << 8 | flags
     for body in bodies:
-        assert 0 < len(body) <= limits.FRAME_MAX
-        head = _FRAME_START.pack(len(body), channel, flags, 0)
-        yield head + _CRC.pack(crc32(body, crc32(head))) + body
+        length = len(body)
+        assert 0 < length <= limits.FRAME_MAX
+        yield pack(length, channel, flags, xxh3(body, length << 16 | kind)) + body
 
 
 class FrameReader:
@@ -223,6 +230,8 @@ class FrameReader:
         self._size = 0
         self._needed = limits.FRAME_HEADER
         """The number of bytes that must be buffered before parsing can make progress."""
+        self.read_size = READ_SIZE
+        """The number of bytes to request in the next read. Read-only."""
 
     def feed(self, data: bytes) -> list[tuple[Channel, bytes]]:
         """Feed received data to the parser, and return any complete frames.
@@ -230,35 +239,36 @@ class FrameReader:
         Raises:
             RemoteProtocolError: If the stream is malformed and must be closed.
         """
-        self._parts.append(data)
-        self._size += len(data)
-        if self._size < self._needed:
-            return []
-        data = b"".join(self._parts) if len(self._parts) > 1 else data
+        if self._parts:
+            self._parts.append(data)
+            self._size += len(data)
+            if self._size < self._needed:
+                return []
+            data = b"".join(self._parts)
         frames: list[tuple[Channel, bytes]] = []
         start, size = 0, len(data)
-        self._needed = limits.FRAME_HEADER
-        while size - start >= limits.FRAME_HEADER:
-            length, number, flags, _, check = _FRAME.unpack_from(data, start)
+        needed = header = limits.FRAME_HEADER
+        while size - start >= header:
+            length, number, flags, checksum = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
             if not 0 < length <= limit:
                 raise RemoteProtocolError(
                     f"invalid frame length {length} on channel {number}: must be between 1 and "
                     f"{limit} bytes"
                 )
-            end = start + limits.FRAME_HEADER + length
+            end = start + header + length
             if size < end:
-                self._needed = end - start
+                needed = end - start
                 break
-            body = data[start + limits.FRAME_HEADER : end]
-            if crc32(body, crc32(data[start : start + 8])) != check:
+            body = data[start + header : end]
+            if xxh3(body, length << 16 | number << 8 | flags) != checksum:
                 raise RemoteProtocolError("frame checksum mismatch")
             if channel is not None:
                 frames.append((channel, body))
             start = end
-        rest = data[start:]
-        self._parts = [rest] if rest else []
-        self._size = len(rest)
+        self._parts = [data[start:]] if start < size else []
+        self._size, self._needed = size - start, needed
+        self.read_size = BULK_READ_SIZE if needed > READ_SIZE else READ_SIZE
         return frames
 
 

@@ -94,6 +94,8 @@ class Codec(Generic[T]):
         """Whether decoding runs validators, which may return something other than their input."""
         self.is_primitive = self._pydantic is None and all(map(_is_primitive, shapes))
         """Whether msgspec can encode the values directly, without running application code."""
+        self._scalar = hint if hint in PRIMITIVES else None
+        """The declared type, if it is a scalar whose instances need no validation."""
         self._may_have_tags = self.shape.cls not in (str, bytes, int, bool)
         """Whether the MessagePack form can contain tags. If not, we skip scanning it for them."""
         if self._pydantic is None:
@@ -115,6 +117,8 @@ class Codec(Generic[T]):
                 The cause is an `InvalidValueError`.
         """
         try:
+            if type(value) is self._scalar:
+                return self._write(value, format, allows_substitutes=False)
             return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
@@ -192,8 +196,11 @@ class Codec(Generic[T]):
         if self.is_primitive and format == "msgpack":
             # Try msgspec directly, and fall back to the custom writer for subclasses such as
             # numpy.float64 and for dict keys that could be mistaken for type tags.
-            with suppress(*ENCODE_ERRORS):
+            try:
                 data = encode_in_order(value)
+            except ENCODE_ERRORS:
+                pass
+            else:
                 if not (self._may_have_tags and MARKER in data):
                     return data
         writer = ValueWriter(format, _write_model, allows_substitutes=allows_substitutes)

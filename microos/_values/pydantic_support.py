@@ -54,7 +54,8 @@ class PydanticValidator:
                     _check_fields(model)
         except (pydantic.PydanticUserError, NameError, pydantic_core.SchemaError) as error:
             raise TypeError(str(error).partition("\n")[0].rstrip(".")) from None
-        self._validate = hint.model_validate if shape.is_table else self._adapter.validate_python
+        validator = self._adapter.validator
+        self._validate = hint.model_validate if shape.is_table else validator.validate_python
         schemas = list(_nodes(self._adapter.core_schema))
         self._is_strict = any(schema.get("strict") is True for schema in schemas)
         self.may_change = self._is_strict or any(map(_may_change, schemas))

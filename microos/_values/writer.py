@@ -238,12 +238,16 @@ class ValueWriter:
             keys = {field.name: key for key, field in shape.fields.items()}
             plain = {keys.get(name, name): item for name, item in dumped.items()}
         else:
-            plain = {
-                key: dumped[field.name] if field.name in dumped else write(item, field.shape)
-                for key, field in shape.fields.items()
-                if not field.info.exclude
-                and (item := getattr(value, field.name, _MISSING)) is not _MISSING
-            }
+            plain = {}
+            for key, field in shape.fields.items():
+                if field.info.exclude or (item := getattr(value, field.name, _MISSING)) is _MISSING:
+                    continue
+                if field.name in dumped:
+                    plain[key] = dumped[field.name]
+                elif field.shape.kind == "scalar" and type(item) in self._verbatim:
+                    plain[key] = item  # Most fields are like this, so save them a call.
+                else:
+                    plain[key] = write(item, field.shape)
         if not shape.is_model:
             return plain
         if cls.model_config.get("extra") == "allow":

@@ -13,6 +13,7 @@ protocol errors.
 from __future__ import annotations
 
 from enum import Enum
+from io import BytesIO
 from typing import Generic, TypeVar
 
 from microos._base import limits
@@ -46,8 +47,11 @@ class BodyReassembler(Generic[FirstFrame]):
 
     def __init__(self, total: ReassemblyTotal) -> None:
         self._total = total
-        self.bodies: dict[int, tuple[FirstFrame, bytearray]] = {}
-        """The partial bodies, keyed by call ID. Read-only."""
+        self.bodies: dict[int, tuple[FirstFrame, BytesIO]] = {}
+        """The partial bodies, keyed by call ID. Read-only.
+
+        Unlike a `bytearray`, a `BytesIO` turns into `bytes` without a copy.
+        """
         self.deadlines: dict[int, float] = {}
         """The caller's deadline for each partial call. Unused for responses."""
         self.size_bytes = 0
@@ -65,8 +69,9 @@ class BodyReassembler(Generic[FirstFrame]):
             raise RemoteProtocolError(
                 f"expected the first chunk of a {first.size}-byte body, got {len(first.body)} bytes"
             )
-        self.bodies[first.id] = (first, bytearray(first.body))
-        self._count(len(first.body))
+        body = BytesIO()
+        self.bodies[first.id] = (first, body)
+        self._count(body.write(first.body))
 
     def add(self, chunk: ChunkFrame) -> ReassemblyStatus:
         """Append a chunk to its body. Unless this returns `MORE`, the caller must pop the body.
@@ -75,12 +80,12 @@ class BodyReassembler(Generic[FirstFrame]):
             RemoteProtocolError: If the chunk is a duplicate or exceeds the announced size.
         """
         first, body = self.bodies[chunk.id]
-        end = chunk.offset + len(chunk.data)
-        if chunk.offset < len(body) or end > first.size:
+        received, end = body.tell(), chunk.offset + len(chunk.data)
+        if chunk.offset < received or end > first.size:
             raise RemoteProtocolError(
-                f"expected bytes {len(body)}..{first.size} of a body, got {chunk.offset}..{end}"
+                f"expected bytes {received}..{first.size} of a body, got {chunk.offset}..{end}"
             )
-        if chunk.offset > len(body):
+        if chunk.offset > received:
             return ReassemblyStatus.MISSING
         size = len(chunk.data)
         if (
@@ -88,8 +93,7 @@ class BodyReassembler(Generic[FirstFrame]):
             or self._total.size_bytes + size > limits.RPC_REASSEMBLY_TOTAL
         ):
             return ReassemblyStatus.FULL
-        body += chunk.data
-        self._count(size)
+        self._count(body.write(chunk.data))
         return ReassemblyStatus.COMPLETE if end == first.size else ReassemblyStatus.MORE
 
     def pop(self, id: int) -> tuple[FirstFrame, bytes] | None:
@@ -99,8 +103,8 @@ class BodyReassembler(Generic[FirstFrame]):
             return None
         first, body = entry
         self.deadlines.pop(id, None)
-        self._count(-len(body))
-        return first, bytes(body)
+        self._count(-body.tell())
+        return first, body.getvalue()
 
     def clear(self) -> None:
         """Discard all partial bodies."""
@@ -114,9 +118,9 @@ class BodyReassembler(Generic[FirstFrame]):
 
     def check(self) -> None:
         """Assert all invariants."""
-        assert self.size_bytes == sum(len(body) for _, body in self.bodies.values())
+        assert self.size_bytes == sum(body.tell() for _, body in self.bodies.values())
         assert self.size_bytes <= self._total.size_bytes
         assert self.deadlines.keys() <= self.bodies.keys()
         for id, (first, body) in self.bodies.items():
             assert first.id == id
-            assert len(body) < first.size <= limits.RPC_BODY_MAX
+            assert body.tell() < first.size <= limits.RPC_BODY_MAX

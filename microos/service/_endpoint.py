@@ -30,6 +30,15 @@ from microos.service._protection import RateLimit
 
 _split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_SHORT_ARRAY_HEADERS = [bytes([0x90 | length]) for length in range(16)]
+
+
+def _join_arguments(parts: list[bytes]) -> bytes:
+    """Return the MessagePack array of some encoded values."""
+    # Unlike `join`, msgspec allocates half as much again as a large argument needs.
+    if len(parts) < len(_SHORT_ARRAY_HEADERS):
+        return b"".join([_SHORT_ARRAY_HEADERS[len(parts)], *parts])
+    return encode(list(map(msgspec.Raw, parts)))
 
 
 class EncodedContract(msgspec.Struct, frozen=True):
@@ -118,7 +127,7 @@ class TypedContract:
         Raises:
             TypeError: If an argument can't be encoded.
         """
-        return encode([msgspec.Raw(UNTYPED.encode_argument(each, self.name)) for each in arguments])
+        return _join_arguments([UNTYPED.encode_argument(each, self.name) for each in arguments])
 
     def encode_item(self, item: Any) -> bytes:
         """Encode one item of the caller's stream. Raises the same errors as `encode`."""
@@ -240,13 +249,13 @@ class Endpoint(TypedContract):
         """
         if not self._required <= len(arguments) <= len(self.parameters):
             raise TypeError(f"{self.name}: expected {self._arity}, got {len(arguments)}")
-        parts: list[msgspec.Raw] = []
+        parts: list[bytes] = []
         try:
-            for codec, argument in zip(self._codecs, arguments, strict=False):
-                parts.append(msgspec.Raw(codec.encode_argument(argument, self.name)))
+            for argument in arguments:
+                parts.append(self._codecs[len(parts)].encode_argument(argument, self.name))
         except InvalidValueError as error:
             raise self._invalid_argument(len(parts), error) from None
-        return encode(parts)
+        return _join_arguments(parts)
 
     # Callee side.
 
@@ -294,8 +303,10 @@ class Endpoint(TypedContract):
         arguments: list[Any] = []
         format: Format = "json" if is_json else "msgpack"
         try:
-            for codec, part in zip(self._codecs, parts, strict=False):
-                arguments.append(codec.decode(part, format, is_foreign=is_json))
+            for part in parts:
+                arguments.append(
+                    self._codecs[len(arguments)].decode(part, format, is_foreign=is_json)
+                )
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
         # Fill in the defaults explicitly, or the handler would receive `FieldInfo` objects.

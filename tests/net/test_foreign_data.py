@@ -73,13 +73,13 @@ async def assert_alive(sim: Simulation, node: Node) -> None:
         (b"\x00" * 100, "foreign"),
         (wire.pack_preface(LABEL + 1), "wrong_cluster"),
         (b"MO\x7f\x00" + PREFACE[4:], "malformed"),
-        (PREFACE + b"\xff" * 12, "malformed"),
+        (PREFACE + b"\xff" * limits.FRAME_HEADER, "malformed"),
         (PREFACE + link_frame(UseLink()), "malformed"),
         (PREFACE + link_frame(LinkProbe(1)), "malformed"),
         (PREFACE + wire.pack_frame(Channel.RAFT, b"vote"), "malformed"),
         (PREFACE + wire.pack_frame(Channel.LINK, b"\xc1"), "malformed"),
         (PREFACE + link_frame(hello())[:-1] + b"?", "malformed"),
-        (PREFACE + b"\x00\x10\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00", "malformed"),
+        (PREFACE + b"\x00\x10" + bytes(limits.FRAME_HEADER - 2), "malformed"),
         (PREFACE + link_frame(hello(label="other")), "wrong_cluster"),
     ],
 )
@@ -169,7 +169,7 @@ async def test_a_process_with_the_same_id_gets_a_hello_and_no_link(
 @pytest.mark.parametrize(
     "frame",
     [
-        b"\xff" * 12,
+        b"\xff" * limits.FRAME_HEADER,
         link_frame(UseLink()),
         link_frame(hello()),
         wire.pack_frame(Channel.CONTROL, b"\x90"),
@@ -195,7 +195,7 @@ async def test_protocol_violation_closes_the_link(
 async def test_oversized_frame_closes_the_link(sim: Simulation, autojump_clock: MockClock) -> None:
     node = await sim.node("a", 1)
     length = wire.BODY_MAX[Channel.SNAPSHOT] + 1
-    head = length.to_bytes(4) + bytes([Channel.SNAPSHOT]) + b"\x00" * 7
+    head = length.to_bytes(4) + bytes([Channel.SNAPSHOT]) + bytes(limits.FRAME_HEADER - 5)
 
     await linked_outsider(sim, node, head)
     await until(lambda: bool(node.losses))

@@ -101,7 +101,7 @@ def test_frame_with_a_flipped_bit_is_rejected(body: bytes, data: st.DataObject) 
 def test_channel_accepts_bodies_up_to_its_limit(channel: Channel) -> None:
     limit = wire.BODY_MAX[channel]
     body = b"x" * limit
-    too_long = (limit + 1).to_bytes(4) + bytes([channel]) + b"\x00" * 7
+    too_long = (limit + 1).to_bytes(4) + bytes([channel]) + bytes(limits.FRAME_HEADER - 5)
 
     assert FrameReader().feed(wire.pack_frame(channel, body)) == [(channel, body)]
     with pytest.raises(RemoteProtocolError, match=f"between 1 and {limit}"):
@@ -110,7 +110,7 @@ def test_channel_accepts_bodies_up_to_its_limit(channel: Channel) -> None:
 
 def test_empty_frame_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError):
-        FrameReader().feed(b"\x00" * 12)
+        FrameReader().feed(bytes(limits.FRAME_HEADER))
 
 
 def test_unknown_channels_are_skipped_only_if_skippable() -> None:

@@ -201,8 +201,8 @@ def test_foreign_bytes_close_only_their_connection(single_node: Process) -> None
 @pytest.mark.parametrize(
     "frame",
     [
-        pytest.param(b"\xff\xff\xff\xff\x02\x00\x00\x00\x00\x00\x00\x00", id="over-long"),
-        pytest.param(b"\x00\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00", id="empty"),
+        pytest.param(b"\xff\xff\xff\xff\x02".ljust(limits.FRAME_HEADER, b"\0"), id="over-long"),
+        pytest.param(b"\x00\x00\x00\x00\x02".ljust(limits.FRAME_HEADER, b"\0"), id="empty"),
         pytest.param(wire.pack_frame(Channel.LINK, b"\xc1"), id="not MessagePack"),
         pytest.param(wire.pack_frame(Channel.LINK, b"\x90")[:-1] + b"\x91", id="wrong checksum"),
         pytest.param(wire.pack_frame(99, b"\x90"), id="unknown channel"),

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from microos._base.codec import encode
 from microos.errors import RejectedError, RemoteProtocolError
-from microos.service._endpoint import Endpoint
+from microos.service._endpoint import Endpoint, TypedContract
 from tests.service.contract import Order, Receipt
 
 
@@ -159,6 +159,13 @@ def test_arguments_left_at_their_defaults_are_omitted(
     given: tuple[Any, ...],
 ) -> None:
     assert PLACE.arguments(PLACE.encode(given)) == given
+
+
+@pytest.mark.parametrize("count", [1, 15, 16])
+def test_arguments_are_encoded_as_an_array(count: int) -> None:
+    contract = TypedContract("shop.add", int, idempotent=False, timeout=None)
+
+    assert contract.encode(tuple(range(count))) == encode(list(range(count)))
 
 
 def test_no_arguments_are_an_empty_array() -> None:
