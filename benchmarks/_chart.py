@@ -24,6 +24,18 @@ SECTIONS = {
         "kv.get.1.threads": "Read, blocking API",
         "kv.put.1.threads": "Write, blocking API",
     },
+    "Replicated writes (Redis: two replicas and WAIT 1)": {
+        "kv.put.replicated.1": "Write, one at a time",
+        "kv.put.replicated.64": "Write, 64 concurrently",
+    },
+    "Near cache (microos: in the process's memory; Redis: one server)": {
+        "kv.near.1.asyncio": "Read, one at a time",
+        "kv.near.1.threads": "Read, blocking API",
+    },
+    "A FastAPI endpoint that reads one key": {
+        "fastapi.1": "1 connection",
+        "fastapi.32": "32 connections",
+    },
     "Calls to another service": {
         "rpc.1.asyncio": "100 bytes, one at a time",
         "rpc.64.asyncio": "100 bytes, 64 concurrently",
@@ -37,6 +49,9 @@ SECTIONS = {
 PEERS = {
     "redis-py": "Redis (redis-py)",
     "redis-threads": "Redis (redis-py)",
+    "redis-fastapi": "Redis (redis-py)",
+    "redis-py-wait": "Redis (redis-py)",
+    "glide-wait": "Redis (GLIDE client)",
     "glide": "Redis (GLIDE client)",
     "etcd": "etcd",
     "grpc": "gRPC",
