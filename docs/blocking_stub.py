@@ -104,7 +104,7 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
     for part in node.body:
         match part:
             case ast.AnnAssign(target=ast.Name(id=name)) if not name.startswith("_"):
-                body.append(part)
+                body.append(ast.AnnAssign(part.target, part.annotation, None, part.simple))
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 is_public = name in RENAMED or not name.startswith("_")
                 is_shown = "overload" in _decorators(part) or name not in has_overloads
@@ -146,7 +146,8 @@ def _imports(
         used = {
             node.id for node in ast.walk(ast.parse(classes[name])) if isinstance(node, ast.Name)
         }
-        for node in module.body:
+        guarded = [node for part in module.body if isinstance(part, ast.If) for node in part.body]
+        for node in (*module.body, *guarded):
             defined: dict[str, str] = {}
             match node:
                 case ast.ImportFrom():

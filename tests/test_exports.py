@@ -202,10 +202,14 @@ def types_in(hint: object) -> Iterator[object]:
 
 def test_public_signatures_mention_only_public_types() -> None:
     public = list(exports().values())
+    # `Node` imports the classes of its deferred features for type checkers only.
+    by_name = {kind.__name__: kind for kind in classes()}
     private = {
         f"{where}: {kind}"
         for where, value in signatures()
-        for name, hint in typing.get_type_hints(value).items()
+        for name, hint in typing.get_type_hints(
+            value, localns=by_name if where.startswith("Node") else None
+        ).items()
         if not name.startswith("_")
         for kind in types_in(hint)
         if kind not in public

@@ -15,7 +15,7 @@ class NodeTasks:
     def __init__(self, runtime: Runtime) -> None:
         self._counters = runtime.counters
         self._nursery: trio.Nursery | None = None
-        self._on_start: list[Callable[[], Awaitable[None]]] = []
+        self._on_start: list[Callable[[], Awaitable[None]]] | None = []
 
     @property
     def has_started(self) -> bool:
@@ -27,11 +27,15 @@ class NodeTasks:
         self._nursery = nursery
 
     def on_start(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run `task` once the node starts."""
-        self._on_start.append(task)
+        """Run `task` once the node starts, or immediately if it is already running."""
+        if self._on_start is None:
+            self.spawn(task)
+        else:
+            self._on_start.append(task)
 
     def start_registered(self) -> None:
-        for task in self._on_start:
+        tasks, self._on_start = self._on_start, None
+        for task in tasks or ():
             self.spawn(task)
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, overload
 
 import trio
 
@@ -27,30 +27,32 @@ from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
+from microos._node.deferred import (
+    deferred,
+    load_auth,
+    load_db,
+    load_event,
+    load_kv,
+    load_messages,
+    load_sync,
+)
 from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
 from microos._portal.threads import BlockingFrontEnd
 from microos._values import UNTYPED, Codec, codec_of
-from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
 from microos.config._config import Config
-from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
-from microos.event._events import Events
-from microos.event._log import EventLog
-from microos.event._transient import MessageBus, MessageReader
+from microos.event._group_machine import GroupMachine
 from microos.gossip.members import GossipMember
-from microos.kv._driver import StoreDriver
-from microos.kv._durable import DurableStore
-from microos.kv._kv import Kv
+from microos.kv._durable_machine import DurableNames
 from microos.kv._losses import DataLossReporter
 from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
 from microos.monitor._monitor import Monitor
-from microos.monitor._platform_events import PlatformEvents
 from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
@@ -62,8 +64,17 @@ from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
 from microos.service._stream import Stream, call_with_arguments
 from microos.sync._leader_task import LeaderTasks
-from microos.sync._lock import Sync
+from microos.sync._machine import LockMachine
 from microos.trace._traces import Traces
+
+if TYPE_CHECKING:
+    from microos.auth._auth import Auth
+    from microos.db._databases import Databases
+    from microos.event._events import Events
+    from microos.event._log import EventLog
+    from microos.event._transient import MessageReader
+    from microos.kv._kv import Kv
+    from microos.sync._lock import Sync
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -98,17 +109,17 @@ class Node(Handle):
     """Load balancing, retries and circuit breakers for outgoing calls."""
     routes: Routes
     """Traffic splits between the versions of a service."""
-    auth: Auth
+    auth: Auth = deferred(load_auth)
     """Authentication and authorization."""
     config: Config
     """Dynamic configuration, replicated to every node."""
-    event: Events
+    event: Events = deferred(load_event)
     """Durable events."""
-    kv: Kv
+    kv: Kv = deferred(load_kv)
     """The replicated key-value store."""
-    db: Databases
+    db: Databases = deferred(load_db)
     """Typed tables in external databases."""
-    sync: Sync
+    sync: Sync = deferred(load_sync)
     """Distributed locks and leader election."""
     metrics: Metrics
     """Metrics for this node and for the cluster."""
@@ -120,6 +131,7 @@ class Node(Handle):
     """Recent call statistics from all nodes."""
     monitor: Monitor
     """Health checks for services and nodes."""
+    _messages = deferred(load_messages)
 
     def __init__(
         self,
@@ -183,42 +195,41 @@ class Node(Handle):
         # would never match a scoped config document.
         scopes = [*names, settings.name] if settings.name else names
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
-        self.sync = Sync(kernel, settings.sync, kernel.name)
-        LeaderTasks(kernel, self.sync, host.tasks(services))
-        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        losses = DataLossReporter(kernel, driver).machine
-        self.kv = Kv(kernel, driver, DurableStore(kernel), losses, settings.kv.timeout)
+        # Replication can't skip a state machine and catch up later, so even a client needs the
+        # machines of its deferred features from the start.
+        for machine in (LockMachine(), DurableNames(), GroupMachine()):
+            kernel.machines.register(machine)
+        if tasks := host.tasks(services):
+            LeaderTasks(kernel, self.sync, tasks)
+        self._losses = DataLossReporter(kernel, lambda: self.kv._driver).machine
         self.routes = Routes(kernel, self.router, self.config)
         self.metrics = Metrics(kernel, self.statistics)
-        self.trace = Traces(kernel, self.kv, settings.trace, kernel.name, "".join(names[:1]))
+        self.trace = Traces(
+            kernel, lambda: self.kv, settings.trace, kernel.name, "".join(names[:1])
+        )
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
         self.history = History(kernel, self.statistics)
         self.monitor = Monitor(kernel, kernel.name, self.discovery, host.checks(services))
         host.serve(self._services)
-        subscribers = {
+        self._subscribers = {
             subscription.name: host.subscriber(endpoint)
             for service in self._services
             for endpoint, subscription in service._subscribers
         }
-        self._messages = MessageBus(kernel, self.discovery, subscribers)
-        origin = names[0] if names else kernel.name
         self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
-        self.auth = Auth(kernel, self._auth)
-        self.event = Events(kernel, self._messages, name=kernel.name, origin=origin)
+        if not settings.client:
+            _ = self.sync, self.kv, self.auth, self.event, self.db
+        elif settings.event.backend:
+            _ = self.event  # Report an unusable backend now rather than at the first event.
+        if self._subscribers:
+            _ = self._messages
         if settings.event.platform and not settings.client:
+            from microos.monitor._platform_events import PlatformEvents
+
             PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
             for endpoint, durable in service._durable_subscribers:
                 self.event._consumer_groups.add(durable, host.subscriber(endpoint))
-        self.db = Databases(
-            kernel,
-            self.discovery,
-            self.router,
-            self.config,
-            self.event,
-            kernel.name,
-            self._serve_builtin,
-        )
 
     def _serve_builtin(self, service: Service) -> None:
         """Start serving a built-in service on the running node."""
@@ -517,12 +528,13 @@ class Node(Handle):
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
+        has_consumers = any(service._durable_subscribers for service in self._services)
         with clock.timeout_at(deadline):
-            await self.event._consumer_groups.wait_joined()
+            if has_consumers:
+                await self.event._consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._auth.own_token.has_tried.wait()
-        waiting = self.event._consumer_groups.waiting()
-        if waiting:
+        if has_consumers and (waiting := self.event._consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "
                 "consumer group; increase the timeout, or check the log for warnings"

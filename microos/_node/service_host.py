@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.event._record import Event
-from microos.event._transient import MessageSubscriber
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
 from microos.service._endpoint import Endpoint
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
+
+if TYPE_CHECKING:
+    from microos.event._transient import MessageSubscriber
 
 
 class ServiceHost:
@@ -70,6 +72,8 @@ class ServiceHost:
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Wrap an endpoint that is already being served as a subscriber to messages or events."""
+        from microos.event._transient import MessageSubscriber
+
         second = [parameter.kind for parameter in endpoint.parameters[1:]]
         return MessageSubscriber(
             self._handlers[endpoint.name],

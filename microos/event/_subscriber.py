@@ -154,7 +154,7 @@ class ConsumerGroups:
         self.store = store
         self.name = name
         self.publish_dead_letter = publish_dead_letter
-        self.machine = GroupMachine()
+        self.machine = kernel.machines.attach(GroupMachine, self._on_event)
         self.consumers: list[GroupConsumer] = []
         self._expired = Counter(
             "microos_events_expired",
@@ -162,7 +162,6 @@ class ConsumerGroups:
             ["group"],
             registry=kernel.telemetry.metrics,
         )
-        kernel.machines.register(self.machine, self._on_event)
 
     def _on_event(self, event: object) -> None:
         for consumer in self.consumers:

@@ -140,7 +140,7 @@ class DurableStore:
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
         self.machine = DurableMachine()
-        self.declared = DurableNames()
+        self.declared = kernel.machines.attach(DurableNames)
         self._applied_at = self._clock.now()
         """The local time at which the state machine's clock last advanced."""
         self._applied = trio.Event()
@@ -172,7 +172,6 @@ class DurableStore:
             wait=POLL_WAIT,
         )
         kernel.machines.register(self.machine, self._on_event, members_only=True)
-        kernel.machines.register(self.declared, lambda event: None)
         kernel.telemetry.subscribe(BecameLeader, lambda event: self._wake())
         kernel.machines.on_cluster_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)

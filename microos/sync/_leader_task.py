@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import signature
 from traceback import format_exception
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -32,7 +32,9 @@ from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.log_record import safe_str
 from microos.errors import MicroosError
-from microos.sync._lock import Lease, Sync
+
+if TYPE_CHECKING:
+    from microos.sync._lock import Lease, Sync
 
 RESTART_BACKOFF = Backoff(1.0, 60.0)
 """How long a node waits after a run before it campaigns again."""
@@ -94,7 +96,7 @@ class LeaderTasks:
         self._stopping.callbacks.append(self._stop)
         for task, run in tasks:
             campaign = partial(self._campaign, task, run)
-            (kernel.tasks.spawn if kernel.tasks.has_started else kernel.tasks.on_start)(campaign)
+            kernel.tasks.on_start(campaign)
 
     def _stop(self) -> None:
         """Make `lease.check()` raise, which is the only way to stop a task running in a thread."""

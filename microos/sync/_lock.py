@@ -164,10 +164,10 @@ class Sync(Handle):
     """
 
     def __init__(self, kernel: Kernel, settings: SyncSettings, node: str) -> None:
-        """Register the lock state machine. `node` is the name of this node."""
+        """Follow the lock state machine. `node` is the name of this node."""
         self._kernel = kernel
         self._node = node
-        self._machine = LockMachine()
+        self._machine = kernel.machines.attach(LockMachine, self._on_event)
         self._settings = settings
         self._durations = SpanDurations(
             kernel.telemetry.metrics, "microos_lock_duration_seconds", "Time to acquire a lock."
@@ -176,7 +176,6 @@ class Sync(Handle):
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
-        kernel.machines.register(self._machine, self._on_event)
         kernel.telemetry.add_queues(self._queues)
 
     @any_thread

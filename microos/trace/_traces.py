@@ -11,11 +11,11 @@ exported twice.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from math import inf
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
@@ -36,9 +36,12 @@ from microos._telemetry.span import Span
 from microos._telemetry.span_recorder import INTERNAL, OpenSpan
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
-from microos.kv._kv import Kv
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
+
+if TYPE_CHECKING:
+    from microos.kv._bucket import Bucket
+    from microos.kv._kv import Kv
 
 BUCKET = "microos.traces"
 
@@ -207,13 +210,13 @@ class Traces(Handle):
     """
 
     def __init__(
-        self, kernel: Kernel, kv: Kv, settings: TraceSettings, name: str, service: str
+        self, kernel: Kernel, kv: Callable[[], Kv], settings: TraceSettings, name: str, service: str
     ) -> None:
         """Don't instantiate this class; use `node.trace`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder
-        self._bucket = kv.bucket(BUCKET, list[Span], ttl=settings.ttl)
+        self._kv = kv
         self._ttl = settings.ttl
         self._seed = seed_of(BUCKET)
         self._recorder.node, self._recorder.service = name, service
@@ -234,6 +237,11 @@ class Traces(Handle):
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)
         kernel.telemetry.add_queues(self._queues)
+
+    @cached_property
+    def _bucket(self) -> Bucket[list[Span]]:
+        """The stored traces. A client doesn't load the store until it needs this bucket."""
+        return self._kv().bucket(BUCKET, list[Span], ttl=self._ttl)
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
+from microos._base.callbacks import do_nothing
 from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.machine import StateMachine
+
+M = TypeVar("M", bound=StateMachine)
 
 
 class MachineRegistry:
@@ -24,7 +28,7 @@ class MachineRegistry:
     def register(
         self,
         machine: StateMachine,
-        on_event: Callable[[object], None],
+        on_event: Callable[[object], None] = do_nothing,
         *,
         members_only: bool = False,
     ) -> None:
@@ -40,6 +44,12 @@ class MachineRegistry:
             self.members_only[machine.number] = None
         self.all.append(machine)
         self.handlers[machine.number] = on_event
+
+    def attach(self, kind: type[M], on_event: Callable[[object], None] = do_nothing) -> M:
+        """Return the registered state machine of this class, and subscribe to its events."""
+        (machine,) = (each for each in self.all if isinstance(each, kind))
+        self.handlers[machine.number] = on_event
+        return machine
 
     def on_snapshot(self, save: Callable[[], Awaitable[None]]) -> None:
         """Call `save` before each snapshot, to write the files that the state refers to."""
