@@ -31,14 +31,19 @@ def module(path: Path) -> str:
 
 @cache
 def imports(path: Path) -> list[str]:
-    """Return every name that the file imports, including deferred but not typing-only imports."""
+    """Return every name that the file imports, including deferred and typing-only imports."""
     names: list[str] = []
     tree = ast.parse(path.read_text(encoding="utf-8"))
-    tree.body = [
-        statement
-        for statement in tree.body
-        if not (isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING")
-    ]
+    # Admin operations name the `Node` that runs them, and packages export their names lazily.
+    # Anywhere else, an import cycle isn't allowed for types either.
+    if unit(path) == "_admin" or path.stem == "__init__":
+        tree.body = [
+            statement
+            for statement in tree.body
+            if not (
+                isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING"
+            )
+        ]
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             names += (alias.name for alias in node.names)
@@ -46,15 +51,6 @@ def imports(path: Path) -> list[str]:
             assert node.level == 0, f"{path}: relative import"
             names += (f"{node.module}.{alias.name}" for alias in node.names)
     return names
-
-
-def test_no_import_is_for_types_only() -> None:
-    # The command line reads the declarations of admin operations, and must not import a node.
-    # Packages export their names lazily, and import them only for type checkers.
-    for path in (p for p in MODULES if unit(p) != "_admin" and p.stem != "__init__"):
-        assert "typing.TYPE_CHECKING" not in imports(path), (
-            f"{path}: import cycles are not allowed for types either"
-        )
 
 
 def test_modules_have_no_import_cycles() -> None:

@@ -4,8 +4,8 @@
                (calling thread)      (node's thread)
 
 Importing takes tens of milliseconds, so it happens in the thread that asked for the feature.
-Creating a feature subscribes it to the kernel, which isn't thread-safe. Each `load_*` function
-therefore only imports, and returns the function that creates the feature.
+Creating a feature subscribes it to the kernel, which isn't thread-safe. Each `_load_*` function in
+`node.py` therefore only imports, and returns the function that creates the feature.
 
 Other nodes rely on a member's features, so a member creates all of them when it opens.
 """
@@ -15,16 +15,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from threading import RLock  # det: only guards imports
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from microos._node.node import Node
-    from microos.auth._auth import Auth
-    from microos.db._databases import Databases
-    from microos.event._events import Events
-    from microos.event._transient import MessageBus
-    from microos.kv._kv import Kv
-    from microos.sync._lock import Sync
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -38,7 +29,7 @@ os.register_at_fork(
 )
 
 
-def deferred(load: Callable[[Node], Callable[[], T]]) -> T:
+def deferred(load: Callable[[Any], Callable[[], T]]) -> T:
     """Declare an attribute of `Node` that is created when any thread first reads it."""
     return _DeferredFeature(load)  # type: ignore[return-value]
 
@@ -46,13 +37,13 @@ def deferred(load: Callable[[Node], Callable[[], T]]) -> T:
 class _DeferredFeature:
     """Like `functools.cached_property`, except that the node's thread creates the value."""
 
-    def __init__(self, load: Callable[[Node], Callable[[], object]]) -> None:
+    def __init__(self, load: Callable[[Any], Callable[[], object]]) -> None:
         self._load = load
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, node: Node | None, owner: type) -> Any:
+    def __get__(self, node: Any, owner: type) -> Any:
         if node is None:
             return self
         with _importing:
@@ -67,58 +58,3 @@ class _DeferredFeature:
         else:
             node._for_threads._front_end.run_now(create_once)
         return vars(node)[self._name]
-
-
-def load_sync(node: Node) -> Callable[[], Sync]:
-    from microos.sync._lock import Sync
-
-    kernel = node._kernel
-    return lambda: Sync(kernel, kernel.settings.sync, kernel.name)
-
-
-def load_kv(node: Node) -> Callable[[], Kv]:
-    from microos.kv._driver import StoreDriver
-    from microos.kv._durable import DurableStore
-    from microos.kv._kv import Kv
-
-    def create() -> Kv:
-        kernel, settings = node._kernel, node._kernel.settings
-        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        return Kv(kernel, driver, DurableStore(kernel), node._losses, settings.kv.timeout)
-
-    return create
-
-
-def load_messages(node: Node) -> Callable[[], MessageBus]:
-    from microos.event._transient import MessageBus
-
-    return lambda: MessageBus(node._kernel, node.discovery, node._subscribers)
-
-
-def load_auth(node: Node) -> Callable[[], Auth]:
-    from microos.auth._auth import Auth
-
-    return lambda: Auth(node._kernel, node._auth)
-
-
-def load_event(node: Node) -> Callable[[], Events]:
-    from microos.event._events import Events
-
-    kernel = node._kernel
-    return lambda: Events(
-        kernel, node._messages, name=kernel.name, origin=kernel.local.service or kernel.name
-    )
-
-
-def load_db(node: Node) -> Callable[[], Databases]:
-    from microos.db._databases import Databases
-
-    return lambda: Databases(
-        node._kernel,
-        node.discovery,
-        node.router,
-        node.config,
-        node.event,
-        node.name,
-        node._serve_builtin,
-    )

@@ -27,15 +27,7 @@ from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics, QueueStatistics
-from microos._node.deferred import (
-    deferred,
-    load_auth,
-    load_db,
-    load_event,
-    load_kv,
-    load_messages,
-    load_sync,
-)
+from microos._node.deferred import deferred
 from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
@@ -72,7 +64,7 @@ if TYPE_CHECKING:
     from microos.db._databases import Databases
     from microos.event._events import Events
     from microos.event._log import EventLog
-    from microos.event._transient import MessageReader
+    from microos.event._transient import MessageBus, MessageReader
     from microos.kv._kv import Kv
     from microos.sync._lock import Sync
 
@@ -86,6 +78,61 @@ AdapterFactory = Callable[[Portal, BlockingFrontEnd], Adapter]
 
 def same_loop_adapter(portal: Portal, threads: BlockingFrontEnd) -> Adapter:
     return SameLoopAdapter()
+
+
+def _load_sync(node: Node) -> Callable[[], Sync]:
+    from microos.sync._lock import Sync
+
+    kernel = node._kernel
+    return lambda: Sync(kernel, kernel.settings.sync, kernel.name)
+
+
+def _load_kv(node: Node) -> Callable[[], Kv]:
+    from microos.kv._driver import StoreDriver
+    from microos.kv._durable import DurableStore
+    from microos.kv._kv import Kv
+
+    def create() -> Kv:
+        kernel, settings = node._kernel, node._kernel.settings
+        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+        return Kv(kernel, driver, DurableStore(kernel), node._losses, settings.kv.timeout)
+
+    return create
+
+
+def _load_messages(node: Node) -> Callable[[], MessageBus]:
+    from microos.event._transient import MessageBus
+
+    return lambda: MessageBus(node._kernel, node.discovery, node._subscribers)
+
+
+def _load_auth(node: Node) -> Callable[[], Auth]:
+    from microos.auth._auth import Auth
+
+    return lambda: Auth(node._kernel, node._auth)
+
+
+def _load_event(node: Node) -> Callable[[], Events]:
+    from microos.event._events import Events
+
+    kernel = node._kernel
+    return lambda: Events(
+        kernel, node._messages, name=kernel.name, origin=kernel.local.service or kernel.name
+    )
+
+
+def _load_db(node: Node) -> Callable[[], Databases]:
+    from microos.db._databases import Databases
+
+    return lambda: Databases(
+        node._kernel,
+        node.discovery,
+        node.router,
+        node.config,
+        node.event,
+        node.name,
+        node._serve_builtin,
+    )
 
 
 class Node(Handle):
@@ -109,17 +156,17 @@ class Node(Handle):
     """Load balancing, retries and circuit breakers for outgoing calls."""
     routes: Routes
     """Traffic splits between the versions of a service."""
-    auth: Auth = deferred(load_auth)
+    auth: Auth = deferred(_load_auth)
     """Authentication and authorization."""
     config: Config
     """Dynamic configuration, replicated to every node."""
-    event: Events = deferred(load_event)
+    event: Events = deferred(_load_event)
     """Durable events."""
-    kv: Kv = deferred(load_kv)
+    kv: Kv = deferred(_load_kv)
     """The replicated key-value store."""
-    db: Databases = deferred(load_db)
+    db: Databases = deferred(_load_db)
     """Typed tables in external databases."""
-    sync: Sync = deferred(load_sync)
+    sync: Sync = deferred(_load_sync)
     """Distributed locks and leader election."""
     metrics: Metrics
     """Metrics for this node and for the cluster."""
@@ -131,7 +178,7 @@ class Node(Handle):
     """Recent call statistics from all nodes."""
     monitor: Monitor
     """Health checks for services and nodes."""
-    _messages = deferred(load_messages)
+    _messages: MessageBus = deferred(_load_messages)
 
     def __init__(
         self,
