@@ -186,6 +186,8 @@ class History(Handle):
         self._sampled, self._cpu = now, used
         for kind in KINDS:
             durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
+            if durations is None:  # A client creates most features on first use.
+                continue
             for (*names, outcome), found in durations.take().items():
                 # A cancelled call is neither a success nor an error.
                 if outcome != CANCELLED:
