@@ -634,6 +634,9 @@ class Bucket(Handle, Generic[T]):
             >>> await hits.incr("home"), await hits.incr("home", 10)
             (1, 11)
         """
+        if self._can_increment(amount):
+            new_ttl, wait = _validate_ttl(ttl), self._resolve_timeout(timeout)
+            return await in_node(self._increment(key, _encode_key(key), amount, new_ttl, wait))
         executor = run_inline if self._codec.is_primitive else caller_executor()
         return await in_node(self._update(key, lambda n: n + amount, 0, ttl, timeout, executor))
 
@@ -742,6 +745,16 @@ class Bucket(Handle, Generic[T]):
         run: Executor,
     ) -> None:
         """Atomically replace an entry with `change(entry)`."""
+        raise NotImplementedError
+
+    def _can_increment(self, amount: int) -> bool:
+        """Return whether `_increment` can add this amount. Otherwise, `incr` is an update."""
+        return False
+
+    async def _increment(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> int:
+        """Add to a counter where it is stored, and return the result."""
         raise NotImplementedError
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:

@@ -16,8 +16,10 @@ from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
-from microos.ring.entry import EVICTABLE
+from microos.ring.entry import EVICTABLE, ttl_to_ms
 from microos.ring.get import UNDECIDED
+from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
+from microos.ring.messages import AMOUNT_MAX, Increment
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
@@ -207,6 +209,31 @@ class RingBucket(Bucket[T]):
         run_operation = partial(self._driver.run, f"update {self.name}")
         target = RingUpdateTarget(run_operation, slot, name, self._flags)
         await self._driver.updates.update(name, target, change, wait, run=run)
+
+    def _can_increment(self, amount: int) -> bool:
+        # The coordinator doesn't know the bucket's type, so it can't enforce any constraints.
+        return self._codec.hint is int and type(amount) is int and abs(amount) <= AMOUNT_MAX
+
+    async def _increment(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> int:
+        self._check("kv.write")
+        slot, name = slot_of(self._seed, encoded_key), self._prefix + encoded_key
+        increment = Increment(amount, ttl_to_ms(ttl or self._ttl), ttl is None, bool(self._flags))
+        deadline = self._driver.deadline_after(wait)
+
+        def begin(core: StoreCore, now: float) -> int:
+            return core.increment(slot, name, increment, deadline=deadline, now=now)
+
+        try:
+            counter = await self._driver.run(f"incr {self.name}", begin, deadline)
+        except RejectedError as error:
+            if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
+                raise
+            kind = TypeError if error.reason == OVERFLOW else RejectedError
+            raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
+        assert isinstance(counter, CounterValue)
+        return counter.value
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")

@@ -3,6 +3,9 @@
     prepare(ballot) ─▶ W owners promise to reject older ballots, and return their entries
                        check the condition ─▶ accept(entry with that version) ─▶ W owners
 
+The prepare request is first sent to a quorum only, and to the remaining owners if one of the first
+fails, rejects it or is slow. The accept request is always sent to all owners.
+
 Because versions serve as ballots, each committed write has a higher version than the previous one.
 A delayed accept request has no effect, because its version is lower than that of the stored entry.
 
@@ -47,6 +50,7 @@ from microos.ring.entry import (
     visible_version_of,
 )
 from microos.ring.messages import (
+    AnyRingResponse,
     PaxosAccept,
     PaxosPrepare,
     ReplicaCode,
@@ -85,9 +89,9 @@ remaining owners is unreachable, the operation can't succeed unless it retries w
 class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     """A conditional write or, if `entry` is None, a read that replicates its result to a quorum."""
 
-    entry: bytes | None
+    entry: bytes | None = None
     """The entry to write, in wire format and without a version, or None for a read."""
-    condition: Version | None
+    condition: Version | None = None
     """The version that the key must have, 0 if it must be absent, or None for no condition."""
     updater: NodeId | None = None
     """If this read starts an update, the ID of the node that will send the matching write."""
@@ -96,6 +100,8 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     earlier_read: ConditionalWrite | None = None
     """The read that started this update, whose ballot may be reusable."""
     _found: dict[ReplicaOwner, bytes] = field(default_factory=dict)
+    _spare: tuple[ReplicaOwner, ...] = ()
+    """The live owners that haven't been sent the prepare request."""
     _ballot: bytes = NO_VERSION
     _accepting: bytes | None = None
     _acks: int = 0
@@ -134,7 +140,27 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._give_up(now)
             return
         self._ballot = version_bytes(self.context.stamps.next(now), self.context.writer)
-        self._send_to_all(up)
+        self._spare = self.context.spare_owners(self.slot)
+        if self._spare:
+            self._wake_by(now + self.context.hedge_delay)
+        self._send_to_all([owner for owner in up if owner not in self._spare])
+
+    def _begin_phase(self) -> None:
+        super()._begin_phase()
+        self._spare = ()
+
+    def _send_to_spare(self) -> None:
+        spare, self._spare = self._spare, ()
+        self._send_to_all(spare)
+
+    def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
+        if response.code != ReplicaCode.OK:
+            self._send_to_spare()
+        super().on_response(owner, response, now)
+
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+        self._send_to_spare()
+        super().on_no_response(owner, sent, now)
 
     def _can_reuse_ballot(self, read: ConditionalWrite) -> bool:
         """Return whether this write can skip the prepare phase by reusing the ballot of `read`.
@@ -206,7 +232,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._fail(now)
             return
         self._begin_phase()
-        self.votes = NO_VOTES
+        self.votes, self.wake_at = NO_VOTES, self.deadline
         self._wake_by(now + CONFLICT_BACKOFF.jittered_delay(self._conflicts, self.context.random))
         self._conflicts += 1
 
@@ -218,6 +244,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         return bool(self._full) and not votes.possible
 
     def _on_wake(self, now: float) -> None:
+        self._send_to_spare()
         generation, at = self._restart
         if self.votes is NO_VOTES or (generation == self.generation and now >= at):
             self.begin(now)
@@ -232,7 +259,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._finish_at_quorum(newest, newest, now)
         elif version in self._tried_ballots:
             # An earlier attempt at this write turns out to have succeeded.
-            self._finish_at_quorum(newest, version_to_int(version), now)
+            self._finish_at_quorum(newest, self._result_of(version), now)
         elif conflict := self._conflict(newest):
             self._finish_at_quorum(
                 newest, uncertain_error() if self._tried_ballots else conflict, now
@@ -240,7 +267,11 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         else:
             self._tried_ballots[self._ballot] = None
             entry = assign_ballot(self.entry, self._ballot, newest)
-            self._accept(entry, version_to_int(self._ballot), now)
+            self._accept(entry, self._result_of(self._ballot), now)
+
+    def _result_of(self, version: bytes) -> object:
+        """Return the result to report once the write has taken effect under `version`."""
+        return version_to_int(version)
 
     def _finish_at_quorum(self, newest: bytes | None, outcome: object, now: float) -> None:
         """Finish with `outcome` once a quorum of each replica set stores the newest entry."""
@@ -265,9 +296,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
 
     def _conflict(self, newest: bytes | None) -> MicroosError | None:
         """Return a `ConflictError` if the condition fails, or None if it holds."""
-        found = (
-            version_to_int(visible_version_of(newest)) if newest and not is_tombstone(newest) else 0
-        )
+        found = live_version_of(newest)
         if self.condition is None or found == self.condition:
             return None
         return conflict(self.condition, found)
@@ -285,13 +314,22 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
         if self.revision or not self.context.ring.revision:
             self._fail(now)
         else:
-            self.context.finish(
-                self,
-                OverloadedError(
-                    "timed out waiting for earlier writes to the key; no changes were made, so it "
-                    "is safe to retry"
-                ),
-            )
+            self.context.finish(self, queue_timeout_error())
+
+
+def live_version_of(entry: bytes | None) -> Version:
+    """Return the version that conditions are compared with, which is 0 for an absent key."""
+    if entry is None or is_tombstone(entry):
+        return Version(0)
+    return version_to_int(visible_version_of(entry))
+
+
+def queue_timeout_error() -> OverloadedError:
+    """Return the error for an operation whose deadline passed before its turn came."""
+    return OverloadedError(
+        "timed out waiting for earlier writes to the key; no changes were made, so it is safe to "
+        "retry"
+    )
 
 
 def uncertain_error(cause: str = "") -> UncertainError:

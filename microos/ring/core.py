@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -41,12 +42,15 @@ from microos.ring.entry import (
 from microos.ring.fast_path import ReadBatcher, SlotRouteCache, WriteBatcher
 from microos.ring.get import UNDECIDED, GetOperation
 from microos.ring.get_many import GetManyOperation
+from microos.ring.increment import CounterValue, IncrementCombiner, IncrementGroup, IncrementWrite
 from microos.ring.messages import (
     AnyRingResponse,
+    CompareDigestsRequest,
     CompareDigestsResponse,
     CoordinateRequest,
     CoordinateResponse,
     ForwardToCoordinator,
+    Increment,
     KeyChangesResponse,
     PollKeysRequest,
     ReplicaCode,
@@ -189,7 +193,7 @@ class StoreCore:
         self._transit = TransitClock(self.stamps, now)
         self.anti_entropy = AntiEntropy(self, settings, now)
         self._watchers = ChangeStreamTable()
-        self.replica.store.watched = self._watchers
+        self.replica.store.watched = self._watchers.names
         self.now = now
         """The time of the call that the core is processing, in seconds on the node's clock."""
         self._routes = SlotRouteCache(self)
@@ -210,6 +214,8 @@ class StoreCore:
             tuple[RingOperation, ReplicaOwner, int]
             | tuple[RingResponseHandler, ReplicaOwner, None],
         ] = {}
+        self.outstanding_counts: dict[NodeId, int] = {}
+        """The number of outstanding requests to each node that has any."""
         self._queues: dict[tuple[int, bytes], deque[ConditionalWrite]] = {}
         """A queue of conditional operations for each key. Only the first in a queue is running."""
         self._queued: dict[int, tuple[int, bytes]] = {}
@@ -220,11 +226,20 @@ class StoreCore:
         """The response handle of each operation run for another node, or 0 if none is needed."""
         self._deduplicator = CoordinatorDeduplicator()
         self._coordinator_links = CoordinatorLinks()
+        self._increments = IncrementCombiner(self._next_number, self._start_sum, self._result)
         self._handovers: dict[int, SlotHandover] = {}
         """The handover that each handover write belongs to, by operation number."""
         self._requests: list[SendRingRequest] = []
         self._done: list[tuple[int, object]] = []
         self._responses: list[tuple[int, CoordinateResponse | KeyChangesResponse]] = []
+        self._handlers: dict[type, Callable[[Any, NodeId, float, int], AnyRingResponse | None]] = {
+            CompareDigestsRequest: self._compare_digests,
+            CoordinateRequest: self._serve_relayed,
+            ForwardToCoordinator: self._serve_relayed,
+            WatchKeysRequest: self._watch,
+            PollKeysRequest: self._watch,
+        }
+        """The handlers for the requests that the replica can't serve by itself."""
 
     @property
     def ring(self) -> Ring:
@@ -349,6 +364,28 @@ class StoreCore:
         """Abandon an update without writing, so that other updates can proceed."""
         return self._relay(slot, name, None, Version(0), deadline, now, is_update=False)
 
+    def increment(
+        self, slot: int, name: bytes, increment: Increment, *, deadline: float, now: float
+    ) -> int:
+        """Start an atomic increment and return its number. The result is a `CounterValue`."""
+        number = self._take_number(now)
+        self._increments.add(number, slot, name, increment, deadline, is_local=True)
+        return number
+
+    def _start_sum(
+        self, number: int, group: IncrementGroup, increment: Increment, deadline: float
+    ) -> None:
+        """Start the operation that executes one or more combined increments."""
+        slot, name, links = group.slot, group.name, self._coordinator_links
+        if group.is_local:
+            self.start(
+                RelayOperation(
+                    self, number, slot, name, deadline, entry=None, increment=increment, links=links
+                )
+            )
+        else:
+            self._enqueue(IncrementWrite(self, number, slot, name, deadline, increment=increment))
+
     def _relay(
         self,
         slot: int,
@@ -381,6 +418,7 @@ class StoreCore:
         self.now = now
         self.reads.forget(number)
         self.writes.forget(number)
+        self._increments.forget(number)
         operation = self._operations.get(number)
         if operation is not None:
             self._handles.pop(number, None)
@@ -395,7 +433,8 @@ class StoreCore:
 
     def _take_number(self, now: float) -> int:
         self.now = now
-        return self._next_number()
+        self._number += 1
+        return self._number
 
     @property
     def last_operation(self) -> int:
@@ -436,7 +475,7 @@ class StoreCore:
             updater=origin if is_update and entry is None else None,
         )
         key = (slot, name)
-        queue = self._queues.setdefault(key, deque())
+        queue = self._queues.get(key)
         if (
             queue
             and queue[0].updater == origin
@@ -450,10 +489,14 @@ class StoreCore:
             self._operations[number] = operation
             queue.insert(1, operation)
             self.finish(queue[0], None)
-            return
-        self._queued[number] = key
+        else:
+            self._enqueue(operation)
+
+    def _enqueue(self, operation: ConditionalWrite) -> None:
+        key = self._queued[operation.number] = (operation.slot, operation.name)
+        queue = self._queues.setdefault(key, deque())
         queue.append(operation)
-        self._operations[number] = operation
+        self._operations[operation.number] = operation
         if len(queue) == 1:
             operation.begin(self.now)
         self._update_timer(operation)
@@ -494,24 +537,32 @@ class StoreCore:
         if aged is None:
             code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
             return ReplicaResponse(code, self.ring.revision, self.stamp())
-        response = self._serve(aged, sender, now, handle)
+        handler = self._handlers.get(type(aged))
+        if handler is None:
+            return self._transit.sending(self.replica.serve(aged, now), now)
+        response = handler(aged, sender, now, handle)
         return None if response is None else self._transit.sending(response, now)
 
-    def _serve(
-        self, request: RingRequest, sender: NodeId, now: float, handle: int
-    ) -> AnyRingResponse | None:
-        if isinstance(request, WatchKeysRequest | PollKeysRequest):
-            return self._watch(request, sender, now, handle)
-        if not isinstance(request, CoordinateRequest | ForwardToCoordinator):
-            response = self.replica.serve(request, now)  # type: ignore[arg-type]
-            if (
-                isinstance(response, CompareDigestsResponse)
-                and response.different
-                and sender in self._up
-            ):
-                owner = ReplicaOwner(sender, self._up[sender])
-                self.anti_entropy.pull_different(owner, response.different)
-            return response
+    def _compare_digests(
+        self, request: CompareDigestsRequest, sender: NodeId, now: float, handle: int
+    ) -> AnyRingResponse:
+        response = self.replica.serve(request, now)
+        if (
+            isinstance(response, CompareDigestsResponse)
+            and response.different
+            and sender in self._up
+        ):
+            owner = ReplicaOwner(sender, self._up[sender])
+            self.anti_entropy.pull_different(owner, response.different)
+        return response
+
+    def _serve_relayed(
+        self,
+        request: CoordinateRequest | ForwardToCoordinator,
+        sender: NodeId,
+        now: float,
+        handle: int,
+    ) -> CoordinateResponse | None:
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return CoordinateResponse(ReplicaCode.WRONG_BOOT, self.ring.revision, self.stamp())
@@ -530,6 +581,11 @@ class StoreCore:
             return self._response_for(error)
         self._handles[number] = handle
         deadline = now + request.budget_ms / 1000.0
+        if request.increment is not None:
+            self._increments.add(
+                number, request.slot, request.name, request.increment, deadline, is_local=False
+            )
+            return None
         self._coordinate(
             number,
             request.slot,
@@ -606,9 +662,10 @@ class StoreCore:
     ) -> None:
         """Process a message from the driver."""
         self.now = now
+        if isinstance(message, RingResponseReceived):  # Much faster than a class pattern.
+            self._on_request_finished(message.token, message.response, True, now)
+            return
         match message:
-            case RingResponseReceived():
-                self._on_request_finished(message.token, message.response, True, now)
             case RingRequestFailed():
                 self._on_request_finished(message.token, None, message.sent, now)
             case RingChanged():
@@ -651,8 +708,10 @@ class StoreCore:
 
     def take(self) -> StoreEffects:
         """Return and clear the accumulated effects."""
-        self.reads.send()
-        self.writes.send()
+        if self.reads.unsent:
+            self.reads.send()
+        if self.writes.unsent:
+            self.writes.send()
         if self.replica.store.changed or self._watchers.ready:
             self._respond_to_polls()
         effects = StoreEffects(tuple(self._requests), tuple(self._done), tuple(self._responses))
@@ -667,8 +726,8 @@ class StoreCore:
             self._requests
             or self._done
             or self._responses
-            or self.reads.has_requests
-            or self.writes.has_requests
+            or self.reads.unsent
+            or self.writes.unsent
             or self.replica.store.changed
             or self._watchers.ready
         )
@@ -687,6 +746,9 @@ class StoreCore:
         if outstanding is None:
             return
         target, owner, generation = outstanding
+        count = self.outstanding_counts.pop(owner.node_id)
+        if count > 1:
+            self.outstanding_counts[owner.node_id] = count - 1
         if response is not None:
             try:
                 self.stamps.observe(response.stamp, now)
@@ -743,6 +805,10 @@ class StoreCore:
     def is_near(self, node_id: NodeId) -> bool:
         return is_in_region(self._zones.get(node_id, ""), self._zones.get(self.me.node_id, ""))
 
+    def spare_owners(self, slot: int) -> tuple[ReplicaOwner, ...]:
+        route = self._routes.for_slot(slot)
+        return () if route is None else route.split(route.needed, self.outstanding_counts)[1]
+
     def stamp(self) -> int:
         return self.stamps.peek(self.now)
 
@@ -750,24 +816,26 @@ class StoreCore:
         self, operation: RingOperation, owner: ReplicaOwner, request: RingRequest
     ) -> None:
         if owner == self.me:
-            response = self.replica.serve(request, self.now)  # type: ignore[arg-type]
+            response = self.replica.serve(request, self.now)
             operation.on_response(owner, response, self.now)
             return
-        self._token += 1
-        self._outstanding[self._token] = (operation, owner, operation.generation)
-        self._transit.sending(request, self.now)
-        self._requests.append(SendRingRequest(self._token, owner, request, operation.deadline))
+        token = self._send(owner, request, operation.deadline)
+        self._outstanding[token] = (operation, owner, operation.generation)
 
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
     ) -> None:
         assert owner != self.me
-        self._token += 1
-        self._outstanding[self._token] = (requester, owner, None)
+        token = self._send(owner, request, self.now + INTERNAL_TIMEOUT)
+        self._outstanding[token] = (requester, owner, None)
+
+    def _send(self, owner: ReplicaOwner, request: RingRequest, deadline: float) -> int:
+        """Queue a request for the driver, and return its token."""
+        token = self._token = self._token + 1
+        self.outstanding_counts[owner.node_id] = self.outstanding_counts.get(owner.node_id, 0) + 1
         self._transit.sending(request, self.now)
-        self._requests.append(
-            SendRingRequest(self._token, owner, request, self.now + INTERNAL_TIMEOUT)
-        )
+        self._requests.append(SendRingRequest(token, owner, request, deadline))
+        return token
 
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         number = self._next_number()
@@ -775,19 +843,23 @@ class StoreCore:
         deadline = self.now + INTERNAL_TIMEOUT
         self.start(PutOperation(self, number, slot, name, deadline, entry=entry))
 
-    def coordinate(
-        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
-    ) -> None:
+    def coordinate(self, relay: RelayOperation, entry: bytes | None) -> None:
         self._forget(relay)
+        number, slot, name, deadline = relay.number, relay.slot, relay.name, relay.deadline
+        if relay.increment is not None:
+            self._enqueue(
+                IncrementWrite(self, number, slot, name, deadline, increment=relay.increment)
+            )
+            return
         self._coordinate(
-            relay.number,
-            relay.slot,
-            relay.name,
+            number,
+            slot,
+            name,
             entry,
-            condition,
-            relay.deadline,
+            relay.condition,
+            deadline,
             origin=self.me.node_id,
-            is_update=is_update,
+            is_update=relay.is_update,
         )
 
     def complete(self, number: int, result: object) -> None:
@@ -818,11 +890,13 @@ class StoreCore:
         self._begin_next(number)
 
     def _result(self, number: int, result: object) -> None:
-        """Deliver an operation's result to the local caller, remote node or slot handover."""
+        """Deliver an operation's result to the caller, remote node, combiner or handover."""
         if number in self._handovers:
             self._handovers.pop(number).entry_written(
                 not isinstance(result, MicroosError), self.now
             )
+        elif number in self._increments.sums:
+            self._increments.finish(number, result, self.now)
         elif number in self._handles:
             for handle in (self._handles.pop(number), *self._deduplicator.end(number, result)):
                 if handle:
@@ -838,6 +912,8 @@ class StoreCore:
     def _response_for(self, result: object) -> CoordinateResponse:
         """Convert a result into the response for the node that requested the operation."""
         revision, stamp = self.ring.revision, self.stamp()
+        if isinstance(result, CounterValue):
+            return CoordinateResponse(ReplicaCode.OK, revision, stamp, counter=result.value)
         if isinstance(result, CoordinateResponse):
             return msgspec.structs.replace(result, revision=revision, stamp=stamp)
         if isinstance(result, MicroosError):
@@ -908,6 +984,7 @@ class StoreCore:
         self.writes.check()
         self.anti_entropy.check()
         self._watchers.check()
+        self._increments.check()
         assert self._under_replicated in (None, self.ring.under_replicated(self._in_sync_epochs))
         assert self._armed.keys() == self._operations.keys()
         assert len(self._timers) == len(self._armed)
@@ -916,7 +993,9 @@ class StoreCore:
         assert all(self._queues.values())
         assert queued == self._queued
         assert self._queued.keys() <= self._operations.keys()
-        assert self._handles.keys() <= self._operations.keys()
+        assert self._handles.keys() <= self._operations.keys() | self._increments.pending.keys()
+        assert self._increments.sums.keys() <= self._operations.keys()
+        assert sum(self.outstanding_counts.values()) == len(self._outstanding)
         assert self._handovers.keys() <= self._operations.keys()
 
 

@@ -8,9 +8,10 @@
 | an owner | asks one other owner for the version only | stores locally and sends to the others |
 | another node | asks one owner for the entry and one for the version | sends to all owners |
 
-Before choosing a version, a write must read the owners' version clocks (see `put.py`). Clock
-requests are piggybacked on any writes sent in the same event loop iteration, and are sent
-separately only if there are no such writes.
+Before choosing a version, a write must read the version clocks of a quorum (see `put.py`). It asks
+the remaining owners only if one of the first fails or is slow. Clock requests are piggybacked on
+any writes sent in the same event loop iteration, and are sent separately only if there are no such
+writes.
 
 Nearly all reads and writes complete on the fast path. It avoids creating a `RingOperation`, a timer
 and a message for each operation, which makes a round trip about ten times cheaper under load. If
@@ -24,15 +25,16 @@ system" (LADIS 2009).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
 from microos._base import limits
+from microos._base.hashing import xxh3
+from microos._base.types import NodeId
 from microos.ring.entry import (
-    NO_VERSION,
     VERSION_SIZE,
     from_wire,
     head_of,
@@ -55,7 +57,7 @@ from microos.ring.operation import RingOperation, RingOperationContext
 from microos.ring.put import PutOperation
 from microos.ring.quorum import quorum_size
 from microos.ring.replica import Replica
-from microos.ring.ring import ReplicaOwner
+from microos.ring.ring import ReplicaOwner, ReplicaSet
 from microos.ring.slot_transfer import RingResponseHandler
 
 W = TypeVar("W")
@@ -76,6 +78,7 @@ class FastPathContext(RingOperationContext, Protocol):
     """The part of `StoreCore` that the fast path uses."""
 
     replica: Replica
+    outstanding_counts: dict[NodeId, int]
 
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
@@ -100,10 +103,30 @@ class SlotRoute(msgspec.Struct, frozen=True, gc=False):
     """The subset of `others` in this node's region."""
     needed: int
     """The number of other owners needed for a quorum, after counting any local replica."""
+    preferred: tuple[ReplicaOwner, ...]
+    """The owners in `near`, in an order that is the same for all slots, so that concurrent requests
+    share batches, and that differs between nodes, so that the load is balanced.
+    """
+    far: tuple[ReplicaOwner, ...]
+    """The subset of `others` in other regions."""
 
     def readable(self, count: int) -> tuple[ReplicaOwner, ...]:
         """Return the owners to read from, restricted to this region if it has at least `count`."""
         return self.near if count <= len(self.near) else self.others
+
+    def split(self, count: int, outstanding: Mapping[NodeId, int]) -> tuple[ReplicaSet, ReplicaSet]:
+        """Split the other owners into those to ask first for `count` responses, and the spares.
+
+        Writes go to all owners, so a slow or unreachable one stands out by its number of
+        `outstanding` requests. If the responses must come from other regions, all owners are asked,
+        because the latency matters more than an additional request.
+        """
+        near = self.preferred
+        if count > len(near):
+            return self.others, ()
+        if outstanding:
+            near = tuple(sorted(near, key=lambda owner: outstanding.get(owner.node_id, 0)))
+        return near[:count], near[count:] + self.far
 
 
 class SlotRouteCache:
@@ -129,8 +152,14 @@ class SlotRouteCache:
         replica_set, me = replica_sets[0], context.me
         others = tuple([owner for owner in replica_set if owner != me and context.is_up(owner)])
         near = tuple([owner for owner in others if context.is_near(owner.node_id)])
+        preferred = sorted(near, key=lambda owner: xxh3(owner.node_id.encode(), context.writer))
         return SlotRoute(
-            me in replica_set, others, near, quorum_size(len(replica_set)) - (me in replica_set)
+            me in replica_set,
+            others,
+            near,
+            quorum_size(len(replica_set)) - (me in replica_set),
+            tuple(preferred),
+            tuple([owner for owner in others if owner not in near]),
         )
 
     def invalidate(self) -> None:
@@ -156,10 +185,6 @@ class InFlightBatch(msgspec.Struct, eq=False):
     late_at: float
     """The time at which unfinished operations fall back to the slow path."""
 
-    @property
-    def is_complete(self) -> bool:
-        return not (self.numbers or self.clocks)
-
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
@@ -181,6 +206,10 @@ class UnsentBatch(msgspec.Struct, gc=False):
     """The request item for each operation in `numbers`."""
     clocks: list[int]
     """The numbers of the writes that need the owner's clock to choose a version."""
+    size: int = 0
+    """The total size of the items, in bytes."""
+    full_reads: int = 0
+    """The number of reads, from the start of `items`, that need the entry and not only its head."""
 
 
 class FastPathBatcher(Generic[W]):
@@ -199,8 +228,8 @@ class FastPathBatcher(Generic[W]):
         """An exponential moving average of the response time, in seconds."""
         self._waiting: dict[int, W] = {}
         """Unfinished operations on the fast path, by number."""
-        self._next_batches: dict[tuple[ReplicaOwner, bool], UnsentBatch] = {}
-        """Unsent batches, keyed by owner and by whether they request full entries."""
+        self.unsent: dict[ReplicaOwner, UnsentBatch] = {}
+        """The batch that `send` will send to each owner. Callers must not modify this."""
         self._revision = 0
         """The ring revision at the time the first unsent batch was created. Responses for slots
         that have changed since then don't count toward a quorum.
@@ -209,37 +238,46 @@ class FastPathBatcher(Generic[W]):
         """Requests that haven't timed out yet, oldest first."""
 
     def observe_latency(self, seconds: float) -> None:
-        self._latency += (min(seconds, LATENCY_MAX) - self._latency) / 8.0
-        self.response_timeout = max(self._timeout_min, LATE_FACTOR * self._latency)
+        self._latency += ((min(LATENCY_MAX, seconds)) - self._latency) / 8.0
+        timeout = LATE_FACTOR * self._latency
+        self.response_timeout = max(self._timeout_min, timeout)
 
-    def _next_batch(self, owner: ReplicaOwner, with_entries: bool) -> UnsentBatch:
-        """Return the unsent batch for an owner, creating it if necessary."""
-        batch = self._next_batches.get((owner, with_entries))
-        if batch is None:
-            if not self._next_batches:
-                self._revision = self._context.replica.ring.revision
-            batch = self._next_batches[owner, with_entries] = UnsentBatch([], [], [])
+    def _new_batch(self, owner: ReplicaOwner) -> UnsentBatch:
+        if not self.unsent:
+            self._revision = self._context.replica.ring.revision
+        batch = self.unsent[owner] = UnsentBatch([], [], [])
         return batch
 
     def send(self) -> None:
         """Send the collected batches, split into pages."""
-        batches, self._next_batches = self._next_batches, {}
+        batches, self.unsent = self.unsent, {}
         context, late_at = self._context, self._context.now + self.response_timeout
-        if self._batches:
+        if self._batches and late_at < self._batches[-1].late_at:
             # Keep the deque sorted by deadline even though the response timeout varies.
-            late_at = max(late_at, self._batches[-1].late_at)
-        revision, stamp = self._revision, context.stamp()
-        for (owner, with_entries), gathered in batches.items():
-            clocks = gathered.clocks
-            for start, end in page_ranges([self._size(item) for item in gathered.items]):
-                numbers = gathered.numbers[start:end]
-                batch = InFlightBatch(self, numbers, clocks, revision, context.now, late_at)
-                clocks = []
-                self._batches.append(batch)
-                items = tuple(gathered.items[start:end])
-                context.send_background_request(
-                    batch, owner, self._request(owner, revision, stamp, items, with_entries)
+            late_at = self._batches[-1].late_at
+        revision, stamp = self._revision, context.stamps.peek(context.now)
+        for owner, unsent in batches.items():
+            fits = len(unsent.items) <= limits.KV_BATCH_MAX and unsent.size <= limits.KV_PAGE_BYTES
+            for page in (unsent,) if fits else self._pages(unsent):
+                batch = InFlightBatch(
+                    self, page.numbers, page.clocks, revision, context.now, late_at
                 )
+                self._track(batch)
+                request = self._request(owner, revision, stamp, tuple(page.items), page.full_reads)
+                context.send_background_request(batch, owner, request)
+
+    def _pages(self, batch: UnsentBatch) -> Iterator[UnsentBatch]:
+        for start, end in page_ranges([self._size(item) for item in batch.items]):
+            yield UnsentBatch(
+                batch.numbers[start:end],
+                batch.items[start:end],
+                [] if start else batch.clocks,
+                full_reads=max(0, min(end, batch.full_reads) - start),
+            )
+
+    def _track(self, batch: InFlightBatch) -> None:
+        """Start the timers for a request."""
+        self._batches.append(batch)
 
     def _size(self, item: Any) -> int:
         raise NotImplementedError
@@ -250,7 +288,7 @@ class FastPathBatcher(Generic[W]):
         revision: int,
         stamp: int,
         items: tuple[Any, ...],
-        with_entries: bool,
+        full_reads: int,
     ) -> RingRequest:
         raise NotImplementedError
 
@@ -274,17 +312,16 @@ class FastPathBatcher(Generic[W]):
     @property
     def deadline(self) -> float:
         """When to call `wake` next."""
-        while self._batches and self._batches[0].is_complete:
-            self._batches.popleft()
-        return self._batches[0].late_at if self._batches else inf
+        batches = self._batches
+        while batches:
+            if batches[0].numbers or batches[0].clocks:
+                return batches[0].late_at
+            batches.popleft()
+        return inf
 
     def forget(self, number: int) -> None:
         """Abandon an operation. Requests already sent for it may still take effect."""
         self._waiting.pop(number, None)
-
-    @property
-    def has_requests(self) -> bool:
-        return bool(self._next_batches)
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -341,11 +378,16 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         )
         # Rotate the starting replica to balance the read load.
         for rotation in range(number, number + pending):
-            batch = self._next_batch(
-                others[rotation % len(others)], rotation == number and not is_owner
-            )
-            batch.numbers.append(number)
-            batch.items.append((slot, name))
+            owner = others[rotation % len(others)]
+            batch = self.unsent.get(owner) or self._new_batch(owner)
+            batch.size += len(name)
+            if rotation == number and not is_owner:
+                batch.numbers.insert(batch.full_reads, number)
+                batch.items.insert(batch.full_reads, (slot, name))
+                batch.full_reads += 1
+            else:
+                batch.numbers.append(number)
+                batch.items.append((slot, name))
         return True
 
     def _size(self, item: tuple[int, bytes]) -> int:
@@ -357,11 +399,9 @@ class ReadBatcher(FastPathBatcher[FastPathRead]):
         revision: int,
         stamp: int,
         items: tuple[Any, ...],
-        with_entries: bool,
+        full_reads: int,
     ) -> RingRequest:
-        return MultiReadRequest(
-            owner.boot, revision, stamp, items, len(items) if with_entries else 0
-        )
+        return MultiReadRequest(owner.boot, revision, stamp, items, full_reads)
 
     def on_response(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int, now: float
@@ -435,10 +475,11 @@ class FastPathWrite(msgspec.Struct, gc=False):
     """The number of responses still needed: first clock readings, then acknowledgments."""
     pending: int
     """The number of owners that haven't responded yet."""
-
-    @property
-    def has_version(self) -> bool:
-        return version_of(self.entry) != NO_VERSION
+    route: SlotRoute
+    """The route on which the clocks are being read."""
+    spare: ReplicaSet = ()
+    """The owners that haven't been asked for their clocks."""
+    has_version: bool = False
 
 
 class WriteBatcher(FastPathBatcher[FastPathWrite]):
@@ -446,6 +487,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
 
     def __init__(self, context: FastPathContext, routes: SlotRouteCache) -> None:
         super().__init__(context, routes, WRITE_FALLBACK_DELAY)
+        self._hedges: deque[tuple[float, InFlightBatch]] = deque()
+        """The clock requests in flight, each with the time at which to ask the spare owners."""
 
     def begin(
         self,
@@ -472,15 +515,31 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
             return False
         since = int(context.now * 1000.0)
         write = FastPathWrite(
-            slot, name, entry, since, deadline, consistency_one, needed, len(route.others)
+            slot, name, entry, since, deadline, consistency_one, needed, len(route.others), route
         )
         self._waiting[number] = write
         if needed:
-            for owner in route.others:
-                self._next_batch(owner, True).clocks.append(number)
+            first, write.spare = route.split(needed, context.outstanding_counts)
+            self._ask_for_clocks(number, first)
         else:
             self._write(number, write, route)
         return True
+
+    def _ask_for_clocks(self, number: int, owners: ReplicaSet) -> None:
+        for owner in owners:
+            (self.unsent.get(owner) or self._new_batch(owner)).clocks.append(number)
+
+    def _ask_spare_owners(self, number: int, write: FastPathWrite) -> None:
+        if self._routes.for_slot(write.slot) is write.route:
+            spare, write.spare = write.spare, ()
+            self._ask_for_clocks(number, spare)
+        else:  # Clocks that were read from different replica sets don't add up to a quorum.
+            self._give_up(number, write)
+
+    def _track(self, batch: InFlightBatch) -> None:
+        self._batches.append(batch)
+        if batch.clocks:
+            self._hedges.append((batch.sent + max(HEDGE_DELAY, LATE_FACTOR * self._latency), batch))
 
     def clock_received(
         self, numbers: list[int], response: AnyRingResponse | None, revision: int
@@ -507,6 +566,8 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                     self._write(number, write, route)
             elif write.pending < write.needed:
                 self._give_up(number, write)
+            elif write.spare and not counts:
+                self._ask_spare_owners(number, write)
 
     def _write(self, number: int, write: FastPathWrite, route: SlotRoute) -> None:
         """Choose the version and send the entry to all owners."""
@@ -528,10 +589,13 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
                 return
         write.entry, write.since = entry, int(context.now * 1000.0)
         write.needed, write.pending = needed, len(route.others)
+        write.has_version, write.spare = True, ()
+        item, size = (slot, name, entry), len(name) + len(entry)
         for owner in route.others:
-            batch = self._next_batch(owner, True)
+            batch = self.unsent.get(owner) or self._new_batch(owner)
             batch.numbers.append(number)
-            batch.items.append((slot, name, entry))
+            batch.items.append(item)
+            batch.size += size
         if not needed:
             self._done(number, write)
 
@@ -548,7 +612,7 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         revision: int,
         stamp: int,
         items: tuple[Any, ...],
-        with_entries: bool,
+        full_reads: int,
     ) -> RingRequest:
         return MultiWriteRequest(owner.boot, revision, stamp, items)
 
@@ -597,8 +661,20 @@ class WriteBatcher(FastPathBatcher[FastPathWrite]):
         )
         self._context.start(put)
 
+    @property
+    def deadline(self) -> float:
+        hedges = self._hedges
+        while hedges and not hedges[0][1].clocks:
+            hedges.popleft()
+        late_at = super().deadline if self._batches else inf
+        return hedges[0][0] if hedges and hedges[0][0] < late_at else late_at
+
     def wake(self, now: float) -> None:
-        """Move all overdue writes to the slow path."""
+        """Hedge the slow clock requests, and move all overdue writes to the slow path."""
+        while self._hedges and self._hedges[0][0] <= now:
+            for number in self._hedges.popleft()[1].clocks:
+                if number in self._waiting and self._waiting[number].spare:
+                    self._ask_spare_owners(number, self._waiting[number])
         for batch in self._overdue(now):
             for number in batch.numbers:
                 if number in self._waiting:

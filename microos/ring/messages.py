@@ -20,7 +20,7 @@ requests start with these fields:
 | 7 | FetchKeysRequest | fetch entries by name |
 | 8 | StoreTombstonesRequest | store tombstones that are newer than the local entries |
 | 9 | PurgeTombstonesRequest | remove tombstones that every owner has stored |
-| 11 | CoordinateRequest | coordinate a conditional write, or the read that precedes it |
+| 11 | CoordinateRequest | coordinate a conditional write, an update's read or an increment |
 | 12 | RingRequestBatch | process several requests of kinds 1 to 4, in order |
 | 13 | MultiReadRequest | read several versions, and optionally their entries |
 | 14 | MultiWriteRequest | store plain entries that are newer, and return the clock |
@@ -44,7 +44,7 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
-from microos.ring.entry import HEADER_SIZE, NO_HEAD, VERSION_SIZE
+from microos.ring.entry import EXPIRY_MAX, HEADER_SIZE, NO_HEAD, VERSION_SIZE
 
 T = TypeVar("T")
 
@@ -168,6 +168,21 @@ class PurgeTombstonesRequest(RingRequest, frozen=True, array_like=True, tag=9):
     ]
 
 
+AMOUNT_MAX = (1 << 63) - 1
+"""The largest absolute amount of an `Increment`."""
+
+
+class Increment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An amount to add to a key's integer value, which counts as 0 if the key is absent."""
+
+    amount: Annotated[int, msgspec.Meta(ge=-AMOUNT_MAX, le=AMOUNT_MAX)]
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=EXPIRY_MAX)] = 0
+    """The TTL of the new value, or 0 for no expiry."""
+    keeps_expiry: bool = True
+    """Whether the expiry of the current value, if it has one, takes precedence over `ttl_ms`."""
+    is_evictable: bool = False
+
+
 class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=False):
     slot: _Slot
     name: _Name
@@ -183,6 +198,12 @@ class CoordinateRequest(RingRequest, frozen=True, array_like=True, tag=11, gc=Fa
     """
     id: RequestId | None = None
     """A unique ID that lets the coordinator deduplicate retries (`relay.py`)."""
+    increment: Increment | None = None
+    """If set, the coordinator computes the entry itself, and ignores `entry` and `condition`."""
+
+    @property
+    def is_write(self) -> bool:
+        return self.entry is not None or self.increment is not None
 
 
 class ForwardToCoordinator(RingRequest, frozen=True, array_like=True, tag=18, gc=False):
@@ -306,6 +327,8 @@ class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=F
     message: str = ""
     entry: _Entry | None = None
     """The result of a read."""
+    counter: int = 0
+    """The result of an increment."""
 
 
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):

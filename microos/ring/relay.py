@@ -34,11 +34,13 @@ from microos._base.types import NodeId, Version
 from microos.errors import OverloadedError
 from microos.ring.conditional_write import uncertain_error
 from microos.ring.entry import NO_VERSION, version_to_int
+from microos.ring.increment import CounterValue
 from microos.ring.messages import (
     AnyRingResponse,
     CoordinateRequest,
     CoordinateResponse,
     ForwardToCoordinator,
+    Increment,
     ReplicaCode,
     RequestId,
     RingRequest,
@@ -81,12 +83,13 @@ class CoordinatorLinks:
 
 
 class RelayOperation(RingOperation, eq=False, kw_only=True):
-    """Sends a conditional write, or the read that begins an update, to its coordinator."""
+    """Sends a conditional write, an update's read or an increment to the key's coordinator."""
 
     entry: bytes | None
-    """The entry to write, in wire format, or None for a read."""
-    condition: Version
-    is_update: bool
+    """The entry to write, in wire format, or None for a read or an increment."""
+    condition: Version = Version(0)
+    is_update: bool = False
+    increment: Increment | None = None
     links: CoordinatorLinks
     _coordinator: ReplicaOwner | None = None
     _tried: dict[ReplicaOwner, None] = field(default_factory=dict)
@@ -101,6 +104,10 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         if self.entry is not None:
             self.entry = self._from_wire(self.entry)
 
+    @property
+    def _is_write(self) -> bool:
+        return self.entry is not None or self.increment is not None
+
     def _begin(self, now: float) -> None:
         """Send the request to the first live owner, or to the one that may already have it."""
         context = self.context
@@ -112,7 +119,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._give_up(now)
         elif coordinator == context.me:
             entry = None if self.entry is None else self._to_wire(self.entry)
-            context.coordinate(self, entry, self.condition, is_update=self.is_update)
+            context.coordinate(self, entry)
         else:
             self._coordinator = coordinator
             self._tried.clear()
@@ -141,6 +148,10 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
     def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
         coordinator, me = self._coordinator, self.context.me
         assert coordinator is not None
+        budget_ms = _budget_ms(self)
+        if self.increment is not None:
+            # Let the coordinator give up first, so that it can report that nothing was written.
+            budget_ms -= min(budget_ms // 4, int(self.context.hedge_delay * 1000.0))
         request = CoordinateRequest(
             coordinator.boot,
             self.revision,
@@ -149,9 +160,10 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self.name,
             None if self.entry is None else self._to_wire(self.entry),
             self.condition.to_bytes(len(NO_VERSION), "big"),
-            _budget_ms(self),
+            budget_ms,
             self.is_update,
             (me.node_id, me.boot, self.number),
+            self.increment,
         )
         if owner == coordinator:
             return request
@@ -173,6 +185,8 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             if version:
                 error.facts["version"] = version
             self.context.finish(self, error)
+        elif self.increment is not None:
+            self.context.finish(self, CounterValue(response.counter))
         elif self.entry is None:
             found = None if response.entry is None else self._from_wire(response.entry)
             self.context.finish(self, found)
@@ -191,7 +205,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._wake_by(now + RETRY_DELAY)
 
     def _mark_sent(self) -> None:
-        self._sent = self.entry is not None
+        self._sent = self._is_write
 
     def _schedule_retry(self, owner: ReplicaOwner, now: float) -> None:
         self._owner_failed(owner, now)
@@ -209,7 +223,7 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
 
     def _fail(self, now: float) -> None:
         coordinator = self._coordinator
-        if self._sent or (self._outstanding and self.entry is not None):
+        if self._sent or (self._outstanding and self._is_write):
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
@@ -275,7 +289,7 @@ class CoordinatorDeduplicator:
             return CoordinateResponse(ReplicaCode.LATE, 0, 0)
         if id in self._outcomes:
             return self._outcomes[id]
-        if request.entry is not None and id[2] <= self._watermarks.get(id[:2], -1):
+        if request.is_write and id[2] <= self._watermarks.get(id[:2], -1):
             return uncertain_error()
         return None
 
@@ -283,7 +297,7 @@ class CoordinatorDeduplicator:
         """Record that an operation has started executing a new request."""
         if request.id is not None:
             self._waiting[request.id] = []
-            self._running[number] = request.id, request.entry is not None
+            self._running[number] = request.id, request.is_write
 
     def end(self, number: int, result: object) -> list[int]:
         """Record an operation's result, and return the response handles of duplicate requests."""

@@ -27,6 +27,9 @@ purged until every owner has stored it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from microos._base import limits
 from microos.ring.entry import (
     HEADER_SIZE,
@@ -41,14 +44,11 @@ from microos.ring.entry import (
     version_of,
 )
 from microos.ring.messages import (
-    AnyRingRequest,
     AnyRingResponse,
     CompareDigestsRequest,
     CompareDigestsResponse,
-    CoordinateRequest,
     FetchKeysRequest,
     FetchKeysResponse,
-    ForwardToCoordinator,
     KeyReadRequest,
     KeyWriteRequest,
     ListSlotRequest,
@@ -59,14 +59,13 @@ from microos.ring.messages import (
     MultiWriteResponse,
     PaxosAccept,
     PaxosPrepare,
-    PollKeysRequest,
     PurgeTombstonesRequest,
     ReplicaCode,
     ReplicaResponse,
+    RingRequest,
     ScanKeysRequest,
     ScanKeysResponse,
     StoreTombstonesRequest,
-    WatchKeysRequest,
 )
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, slot_set
 from microos.ring.store import EntryStore
@@ -152,7 +151,7 @@ class Replica:
 
     # Requests.
 
-    def serve(self, request: AnyRingRequest, now: float) -> AnyRingResponse:
+    def serve(self, request: RingRequest, now: float) -> AnyRingResponse:
         """Respond to a request synchronously.
 
         Args:
@@ -161,41 +160,7 @@ class Replica:
         self.stamps.observe(request.stamp, now)
         if request.boot != self.me.boot:
             return self._respond(ReplicaCode.WRONG_BOOT, now)
-        match request:
-            case KeyReadRequest():
-                return self._read(request, now)
-            case MultiReadRequest():
-                return self._read_many(request, now)
-            case MultiWriteRequest():
-                return self._write_many(request, now)
-            case KeyWriteRequest():
-                return self._write(request, now)
-            case PaxosPrepare():
-                return self._prepare(request, now)
-            case PaxosAccept():
-                return self._accept(request, now)
-            case CompareDigestsRequest():
-                return self._compare(request, now)
-            case ListSlotRequest():
-                return self._list(request, now)
-            case ScanKeysRequest():
-                return self._scan(request, now)
-            case FetchKeysRequest():
-                return self._fetch(request, now)
-            case StoreTombstonesRequest():
-                return self._store_tombstones(request, now)
-            case PurgeTombstonesRequest():
-                code = self.purge_status(request.slot, request.revision)
-                if code == ReplicaCode.OK:
-                    self.store.purge(request.slot, request.names)
-                return self._respond(code, now)
-            case (
-                CoordinateRequest()
-                | ForwardToCoordinator()
-                | WatchKeysRequest()
-                | PollKeysRequest()
-            ):
-                raise AssertionError("this request must be handled by StoreCore")
+        return _HANDLERS[type(request)](self, request, now)
 
     def _respond(
         self, code: int, now: float, entry: bytes | None = None, promised: bytes = b""
@@ -237,21 +202,20 @@ class Replica:
             )
         store, synced, positions = self.store, self.synced, ring.positions
         now_ms = int(now * 1000.0)
-        stored = [store.use(slot, name, now_ms) for slot, name in request.names]
-        heads = tuple(
-            [
-                head_of(entry) if positions[slot] <= revision and slot in synced else b""
-                for entry, (slot, _) in zip(stored, request.names, strict=True)
-            ]
-        )
-        size = 0
+        size, wanted = 0, request.entries
+        heads: list[bytes] = []
         entries: list[bytes | None] = []
-        for entry in stored[: request.entries]:
-            size += len(entry or b"")
-            if entries and size > limits.KV_PAGE_BYTES:
-                break
-            entries.append(None if entry is None else to_wire(entry, now_ms))
-        return MultiReadResponse(ReplicaCode.OK, ring.revision, stamp, heads, tuple(entries))
+        for slot, name in request.names:
+            entry = store.use(slot, name, now_ms)
+            heads.append(head_of(entry) if positions[slot] <= revision and slot in synced else b"")
+            if wanted:
+                size += len(entry or b"")
+                if entries and size > limits.KV_PAGE_BYTES:
+                    wanted = 0
+                else:
+                    wanted -= 1
+                    entries.append(entry and to_wire(entry, now_ms))
+        return MultiReadResponse(ReplicaCode.OK, ring.revision, stamp, tuple(heads), tuple(entries))
 
     def _scan(self, request: ScanKeysRequest, now: float) -> ScanKeysResponse:
         ring, stamp = self.ring, self.stamps.peek(now)
@@ -438,6 +402,12 @@ class Replica:
                 code |= rejection[0]
         return self._respond(code, now)
 
+    def _purge_tombstones(self, request: PurgeTombstonesRequest, now: float) -> ReplicaResponse:
+        code = self.purge_status(request.slot, request.revision)
+        if code == ReplicaCode.OK:
+            self.store.purge(request.slot, request.names)
+        return self._respond(code, now)
+
     def check(self) -> None:
         """Assert all invariants, in O(entries) time."""
         self.store.check()
@@ -459,3 +429,20 @@ class Replica:
             default=NO_VERSION,
         )
         assert stamp_of(newest) <= self.stamps.peek(0.0), "the clock is behind a stored version"
+
+
+_HANDLERS: dict[type, Callable[[Replica, Any, float], AnyRingResponse]] = {
+    KeyReadRequest: Replica._read,
+    MultiReadRequest: Replica._read_many,
+    MultiWriteRequest: Replica._write_many,
+    KeyWriteRequest: Replica._write,
+    PaxosPrepare: Replica._prepare,
+    PaxosAccept: Replica._accept,
+    CompareDigestsRequest: Replica._compare,
+    ListSlotRequest: Replica._list,
+    ScanKeysRequest: Replica._scan,
+    FetchKeysRequest: Replica._fetch,
+    StoreTombstonesRequest: Replica._store_tombstones,
+    PurgeTombstonesRequest: Replica._purge_tombstones,
+}
+"""The handler for each type of request. `StoreCore` handles the other types itself."""

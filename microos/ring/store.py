@@ -31,9 +31,11 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base.deadlines import DeadlineQueue
 from microos._base.hashing import xxh3
 from microos.ring.entry import (
+    EVICTABLE,
     FLAGS_OFFSET,
     NO_EXPIRY,
     NO_VERSION,
+    TOMBSTONE,
     VERSION_SIZE,
     expire_if_due,
     expiry_of,
@@ -53,6 +55,9 @@ ENTRY_OVERHEAD = 112
 
 EVICTABLE_OVERHEAD = 160
 """The measured overhead in bytes of tracking an evictable value in the LRU list."""
+
+OVERHEAD_MAX = ENTRY_OVERHEAD + EVICTABLE_OVERHEAD + 2 * (33 + 15)
+"""An upper bound on what `cost_of` adds to the lengths of a name and an entry."""
 
 TOMBSTONE_RESERVE = 5
 """Eviction keeps 1/5 of the memory limit free for tombstones, because each evicted value is
@@ -179,6 +184,8 @@ class EntryStore:
 
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Return whether there is memory for an entry. Writes that free memory always fit."""
+        if self.size + len(name) + len(entry) + OVERHEAD_MAX <= self.size_max:
+            return True
         stored = self._slots.get(slot, {}).get(name)
         more = cost_of(name, entry) - (0 if stored is None else cost_of(name, stored))
         limit = self.size_max
@@ -208,6 +215,15 @@ class EntryStore:
         stored = entries.get(name)
         if not is_newer(entry, stored):
             return False
+        if name in self.watched:
+            self.changed[name] = None
+        if stored is not None and _is_plain(stored) and _is_plain(entry):
+            # This is the most common write, and it affects neither the indexes nor the timers.
+            entries[name] = entry
+            self._digests[slot] ^= _entry_hash(name, stored) ^ _entry_hash(name, entry)
+            if len(entry) != len(stored):
+                self.size += cost_of(name, entry) - cost_of(name, stored)
+            return True
         if stored is not None:
             self._uncharge(slot, name, stored)
         entries[name] = entry
@@ -227,8 +243,6 @@ class EntryStore:
         end = expiry_of(entry)
         if end:
             self._ends.add((slot, name), end / 1000.0)
-        if name in self.watched:
-            self.changed[name] = None
         return True
 
     def expire(self, now: float) -> int:
@@ -341,6 +355,12 @@ class EntryStore:
         assert all(digests.get(slot, 0) == found for slot, found in self._digests.items())
         assert digests.keys() <= self._digests.keys()
         assert ends == len(self._ends)
+
+
+def _is_plain(entry: bytes) -> bool:
+    """Return whether an entry is a value that can neither expire nor be evicted."""
+    flags = entry[FLAGS_OFFSET]
+    return not flags & (TOMBSTONE | EVICTABLE) and entry[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY
 
 
 def _entry_hash(name: bytes, entry: bytes) -> int:

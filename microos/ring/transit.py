@@ -35,6 +35,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
 from typing import Any, TypeVar
 
 from msgspec.structs import force_setattr, replace
@@ -93,7 +94,8 @@ class TransitClock:
         clock, stamp = self._stamps.peek(now) >> COUNTER_BITS, message.stamp >> COUNTER_BITS
         lag, offset = clock - stamp, self._uptime_ms(now) - message.sent
         baseline, first_contact = self._peers.pop(sender, (offset, clock))
-        delay = max(0, min(lag, offset - baseline))
+        # This runs for every message, and most aren't delayed, so avoid the calls if possible.
+        delay = min(lag, offset - baseline) if lag > 0 and offset > baseline else 0
         self._peers[sender] = offset - delay, first_contact
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
@@ -101,16 +103,21 @@ class TransitClock:
         is_unknown = lag - delay > LATE_MS or stamp < first_contact - FIRST_CONTACT_MS
         if is_unknown and _ttls(message):
             return None
-        is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
-        if is_late_request and any(ttl <= delay for ttl in _ttls(message)):
-            return None
         if delay < 2:  # A 1 ms delay may just be a rounding error.
             return message
-        aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
-        return aged
+        is_late_request = delay > LATE_MS and isinstance(message, RingRequest)
+        if is_late_request and min(_ttls(message), default=inf) <= delay:
+            return None
+        return _deduct(message, delay)
 
     def _uptime_ms(self, now: float) -> int:
-        return 1 + max(0, int((now - self._start) * 1000.0))
+        return 1 + int((now - self._start) * 1000.0) if now > self._start else 1
+
+
+def _deduct(message: M, delay: int) -> M:
+    """Deduct `delay` milliseconds from a message's TTLs."""
+    aged: M = _map_entries(message, lambda entry: to_wire(entry, delay))
+    return aged
 
 
 def _ttls(message: RingRequest | RingResponse) -> list[int]:

@@ -54,12 +54,14 @@ class VersionClock:
 
     def next(self, now: float) -> int:
         """Return a timestamp greater than any generated or observed so far."""
-        self._last = max(self._physical(now), self._last + 1)
+        self._last += 1
+        self._last = self.peek(now)
         return self._last
 
     def peek(self, now: float) -> int:
         """Return the timestamp for outgoing messages, which is at least the last one generated."""
-        return max(self._last, self._physical(now))
+        physical = int((now + self._offset) * 1000.0) << COUNTER_BITS
+        return max(self._last, physical)
 
     def observe(self, stamp: int, now: float) -> None:
         """Advance the clock to a timestamp received from another node.
@@ -71,11 +73,13 @@ class VersionClock:
         if self._last < stamp:
             if stamp > self._limit:
                 self._raise_limit(stamp, now)
-            self._last = min(stamp, self._limit)
-            if stamp > self._limit:
-                raise RemoteProtocolError(
-                    f"expected a timestamp of at most {self._limit}, got {stamp}", reason="clock"
-                )
+                if stamp > self._limit:
+                    self._last = self._limit
+                    raise RemoteProtocolError(
+                        f"expected a timestamp of at most {self._limit}, got {stamp}",
+                        reason="clock",
+                    )
+            self._last = stamp
             ahead = (stamp >> COUNTER_BITS) / 1000.0 - now
             if ahead > self._offset:
                 self._offset = ahead
@@ -88,6 +92,3 @@ class VersionClock:
         if stamp > self._limit and now >= self._next_step:
             self._next_step = now + STEP_INTERVAL
             self._limit += LIMIT_STEP
-
-    def _physical(self, now: float) -> int:
-        return max(0, int((now + self._offset) * 1000.0)) << COUNTER_BITS

@@ -11,7 +11,7 @@ per key. A stream expires if the watching node stops polling. The client side is
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from microos._base import limits
 from microos._base.deadlines import DeadlineQueue
@@ -52,8 +52,10 @@ class ChangeStreamTable:
         self.ready: dict[KeyChangeStream, None] = {}
         """Streams whose pending poll is ready for a response. Callers must not modify this."""
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._by_name
+    @property
+    def names(self) -> Container[bytes]:
+        """A live view of the watched names."""
+        return self._by_name
 
     def update(self, node_id: NodeId, request: WatchKeysRequest, now: float) -> int:
         """Add and remove watched keys, returning OK, FULL, or REJECTED for an unknown stream."""

@@ -460,8 +460,8 @@ class Simulation:
             if node.core is not None
             for part, names in (
                 (node.core, core_names),
-                (node.core.reads, ("_waiting", "_next_batches")),
-                (node.core.writes, ("_waiting", "_next_batches")),
+                (node.core.reads, ("_waiting", "unsent")),
+                (node.core.writes, ("_waiting", "unsent")),
                 (node.core.anti_entropy, anti_entropy_names),
             )
             for name in names

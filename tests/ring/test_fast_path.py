@@ -20,7 +20,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
-from microos.ring.get import UNDECIDED
+from microos.ring.get import HEDGE_DELAY, UNDECIDED
 from microos.ring.messages import (
     KeyReadRequest,
     KeyWriteRequest,
@@ -448,12 +448,6 @@ def test_writes_of_one_turn_are_batched_in_pages() -> None:
 def test_write_gets_its_clocks_with_responses_to_other_writes() -> None:
     harness = owner_with()
     first = harness.put(clocks=False)
-    assert [
-        ask.request.entries for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)
-    ] == [
-        (),
-        (),
-    ]
     second = harness.core.put(
         harness.slot,
         NAME,
@@ -465,18 +459,63 @@ def test_write_gets_its_clocks_with_responses_to_other_writes() -> None:
         now=harness.now,
     )
 
-    respond_to_write(
-        harness
-    )  # b's clock releases the first write and triggers a clock request for the second.
+    respond_to_write(harness)  # The clock releases the first write.
 
-    sent = [ask.request for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)][1:]
+    sent = [ask.request for ask in harness.asks if isinstance(ask.request, MultiWriteRequest)]
     assert [len(request.entries) for request in sent] == [1, 1]
-    respond_to_write(harness)
     respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first]
     harness.asks.pop(0)
     respond_to_write(harness, ReplicaCode.OK)
     assert [*harness.done] == [first, second]
+
+
+@pytest.mark.parametrize("fault", ["slow", "failed"])
+def test_write_asks_the_spare_owner_for_its_clock_only_after_a_fault(fault: str) -> None:
+    harness = non_owner()
+    harness.put(clocks=False)
+    _, faulty = first = [ask.owner.node_id for ask in harness.asks]
+    respond_to_write(harness)
+
+    if fault == "slow":
+        harness.wait(HEDGE_DELAY)
+        harness.take(faulty)
+    else:
+        harness.silent(faulty)
+    [spare] = harness.asked
+    respond_to_write(harness)
+
+    assert spare not in first
+    assert kinds(harness) == ["MultiWriteRequest"] * 3
+
+
+def test_write_does_not_ask_an_owner_that_is_lagging_for_its_clock() -> None:
+    for lagging in "bc":
+        harness = owner_with()
+        harness.put()
+        harness.take(lagging)
+        respond_to_write(harness, ReplicaCode.OK)
+
+        harness.put(clocks=False)
+
+        assert harness.asked == ["b" if lagging == "c" else "c"]
+
+
+def test_concurrent_reads_at_a_non_owner_send_one_request_to_each_owner() -> None:
+    harness = non_owner()
+    core, now = harness.core, harness.now
+    numbers = [
+        core.get(harness.slot, NAME, consistency_one=False, deadline=now + 2.0, now=now)
+        for _ in range(6)
+    ]
+    harness.perform()
+
+    assert len(harness.asks) == 3
+    while harness.asks:
+        heads = (head_of(entry(5)),) * 4
+        response = MultiReadResponse(ReplicaCode.OK, core.ring.revision, 1, heads, (entry(5),) * 2)
+        harness.respond_to(harness.asks.pop(0), response)
+    assert harness.done == dict.fromkeys(numbers, entry(5))
 
 
 @pytest.mark.parametrize("code", [ReplicaCode.UNSYNCED, ReplicaCode.BEHIND])

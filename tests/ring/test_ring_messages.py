@@ -14,12 +14,14 @@ from microos._base.codec import encode
 from microos.errors import RemoteProtocolError
 from microos.ring.entry import HEADER_SIZE, VERSION_SIZE
 from microos.ring.messages import (
+    AMOUNT_MAX,
     AnyRingRequest,
     AnyRingResponse,
     CompareDigestsRequest,
     CoordinateRequest,
     CoordinateResponse,
     FetchKeysRequest,
+    Increment,
     KeyReadRequest,
     KeyWriteRequest,
     MultiReadRequest,
@@ -64,6 +66,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "partial": st.binary(max_size=limits.RING_SLOTS // 8),
     "repair": st.booleans(),
     "is_update": st.booleans(),
+    "increment": st.none() | st.builds(Increment, st.integers(-AMOUNT_MAX, AMOUNT_MAX)),
+    "counter": st.integers(-(1 << 63), (1 << 64) - 1),
     "digests": st.lists(st.tuples(slots, u64), max_size=4).map(tuple),
     "digest": u64,
     "after": st.binary(max_size=20),

@@ -365,7 +365,7 @@ CANARIES = (
         replacement=(
             "                write.needed -= 1\n"
             "                if codes[index] & ReplicaCode.NEWER_VERSION:\n"
-            "                    write.entry = NO_VERSION + write.entry[VERSION_SIZE:]\n"
+            "                    write.entry = bytes(VERSION_SIZE) + write.entry[VERSION_SIZE:]\n"
             "                    self._give_up(number, write)\n"
             "                    continue\n"
         ),
@@ -385,6 +385,16 @@ CANARIES = (
         replacement="        stored",
         scenario="contended",
         violates=KV_VIOLATIONS,
+        seeds=first(0, 30),
+    ),
+    Canary(
+        name="adds-an-increment-again-after-a-conflict",
+        breaks="A retried increment is added to a value that may already include it.",
+        module="microos.ring.increment",
+        text="if not self._tried_ballots:",
+        replacement="if True:",
+        scenario="contended",
+        violates=("safety counter.lost", "safety counter.extra", "safety counter.order"),
         seeds=first(0, 30),
     ),
     Canary(

@@ -139,7 +139,7 @@ class FaultyMember:
             self._membership._send(encode(messages), self._address())
         elif kind == 1 and calls is not None:
             endpoint = rng.choice([STORE, STORE, *self._endpoints()])
-            calls.post(to, endpoint, self._body(), calls._clock.now() + 1.0, _ignore)
+            calls.post(to, endpoint, self._body(), calls.scheduler.now() + 1.0, _ignore)
         else:
             channel = rng.choice(list(CHANNELS))
             body = encode(fuzzer.of(CHANNELS[channel]))

@@ -37,6 +37,7 @@ from microos.ring.epochs import RingState
 from microos.ring.quorum import quorum_size
 from microos.ring.ring import ReplicaOwner, ReplicaSet
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation
+from tests.sim.checkers.counters import CounterChecker
 from tests.sim.checkers.linearizability import ANY, Step, first_impossible
 from tests.sim.workloads.store_history import KvOperation, place_of
 
@@ -91,6 +92,7 @@ class KvChecker:
         """Maps a key and version to the conditional write that replaced it."""
         self._seen: dict[int, KvOperation] = {}
         """Maps each value to the first operation that read it."""
+        self.counters = CounterChecker(sim, self._is_intact)
         sim.after(CHECK_EVERY, self._check_reported_replication)
 
     def _fail(self, invariant: str, detail: str, kind: str = "safety") -> None:
@@ -163,7 +165,10 @@ class KvChecker:
 
     def _is_checked(self, operation: KvOperation) -> bool:
         """Return whether the operation began after the latest data loss of its slot."""
-        return operation.begun_ns > self._lost_until.get(operation.slot, -1)
+        return self._is_intact(operation.slot, operation.begun_ns)
+
+    def _is_intact(self, slot: int, since_ns: int) -> bool:
+        return since_ns > self._lost_until.get(slot, -1)
 
     # Operations.
 
@@ -383,6 +388,7 @@ class KvChecker:
             node = operation.client.partition(".")[0]
             if operation.begun_ns >= since_ns and failed and node in nodes:
                 self._fail("service", f"{operation}; ring {self.state.number}", "liveness")
+        self.counters.final(since_ns, nodes)
         if not self.state.number:
             self._fail("settled", "the cluster has no ring", "liveness")
             return

@@ -20,7 +20,10 @@ from microos.ring.entry import (
     version_to_int,
     visible_version_of,
 )
-from microos.testing._sim.simulation import SECOND
+from microos.ring.increment import CounterValue
+from microos.ring.messages import Increment
+from microos.testing._sim.simulation import SECOND, exponential
+from tests.sim.checkers.counters import IncrementOperation
 from tests.sim.host import Host, node_id, node_name
 from tests.sim.layer import Layer
 from tests.sim.store_driver import HeapStoreDriver
@@ -68,6 +71,8 @@ class StoreWorkload(StoreUsers):
         calls.serve_inline(ECHO, self._echo)
         for number in range(store.clients):
             self._later(self._pause(store.think_ns), lambda n=number: self._next(n))  # type: ignore[misc]
+        self._counter_chance = host.random("counters")
+        self._increment_soon()
         if store.call_ns:
             self._later(self._pause(store.call_ns), self._call)
 
@@ -153,6 +158,36 @@ class StoreWorkload(StoreUsers):
         operation.is_absent = result is None or is_tombstone(result)
         if result is not None and not operation.is_absent:
             operation.found = int(msgspec.msgpack.decode(value_of(result)))
+
+    # Counters.
+
+    def _increment_soon(self) -> None:
+        pause = exponential(self._counter_chance.getrandbits(64), 4 * self._store.think_ns)
+        self._later(1 + pause, self._increment_burst)
+
+    def _increment_burst(self) -> None:
+        """Start increments without waiting for earlier ones, so that some of them are combined."""
+        if self._sim.now >= self._stop:
+            return
+        slot = place_of(b"a0")[0]
+        for _ in range(self._counter_chance.choice((1, 1, 4))):
+            self._increment(self._kv.counters.begin(slot, self._host.name))
+        self._increment_soon()
+
+    def _increment(self, operation: IncrementOperation) -> None:
+        counter, increment = operation.counter, Increment(operation.amount)
+        timeout = self._counter_chance.choice((SUFFICIENT_TIMEOUT, 2.0, 2.0))
+
+        def begin(core: StoreCore, now: float) -> int:
+            deadline = now + timeout
+            return core.increment(counter.slot, counter.name, increment, deadline=deadline, now=now)
+
+        def done(result: object) -> None:
+            assert isinstance(result, CounterValue | MicroosError)
+            value = result.value if isinstance(result, CounterValue) else result
+            self._kv.counters.ended(operation, value)
+
+        self._driver.post(begin, done)
 
     # Calls.
 

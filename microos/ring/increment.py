@@ -1,0 +1,239 @@
+"""Atomic increments, which the key's coordinator executes without a round trip to the caller.
+
+    increments ─▶ combiner ─▶ relay ─▶ combiner ─▶ prepare ─▶ add ─▶ accept
+                  origin               coordinator
+
+While an increment of a key is in flight, later ones wait and are then executed as a single
+increment by their sum. Each caller's result is derived from the total. Combining at the origin
+saves requests, and combining at the coordinator saves Paxos rounds.
+
+Invariants:
+
+- Increments are combined before the prepare phase starts, so each of them observes every write that
+  was acknowledged before it began.
+- A sum finishes by the earliest deadline of its increments, and an increment only waits for a sum
+  whose deadline is no later than its own. The combiner therefore needs no timers.
+
+Source: Gottlieb et al., "The NYU Ultracomputer" (IEEE Transactions on Computers, 1983), which
+combines fetch-and-add requests in the same way.
+"""
+
+from collections.abc import Callable, Iterator
+from copy import copy
+from typing import NamedTuple
+
+import msgspec
+
+from microos._base.codec import DECODE_ERRORS, encode
+from microos.errors import MicroosError, RejectedError
+from microos.ring.conditional_write import ConditionalWrite, live_version_of, queue_timeout_error
+from microos.ring.entry import (
+    CONDITIONAL,
+    EVICTABLE,
+    KEEPS_EXPIRY,
+    NO_VERSION,
+    expiry_of,
+    is_tombstone,
+    pack_entry,
+    value_of,
+)
+from microos.ring.messages import AMOUNT_MAX, Increment
+from microos.ring.operation import newest_of
+
+COUNTER_RANGE = range(-(1 << 63), 1 << 64)
+"""The integers that MessagePack can represent."""
+
+NOT_AN_INTEGER = "not_an_integer"
+OVERFLOW = "overflow"
+"""The reasons for which a coordinator rejects an increment."""
+
+DEADLINE_SPREAD = 1.25
+"""Increments are only combined if the times left until their deadlines are within this factor."""
+
+_decode_integer = msgspec.msgpack.Decoder(int).decode
+
+
+class CounterValue(msgspec.Struct, frozen=True, gc=False):
+    """The result of an increment."""
+
+    value: int
+
+
+class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
+    """A conditional write whose entry and condition are derived from the entry that it finds."""
+
+    increment: Increment
+    _total: int = 0
+
+    def _decide(self, now: float) -> None:
+        # Once an owner may have stored an attempt, the entry and the condition must stay as they
+        # are. Adding the amount to a newer value could count it twice.
+        if not self._tried_ballots:
+            newest = newest_of(self._found.values())
+            try:
+                self.entry = self._add_to(None if newest and is_tombstone(newest) else newest)
+            except RejectedError as error:
+                self._finish_at_quorum(newest, error, now)
+                return
+            self.condition = live_version_of(newest)
+        super()._decide(now)
+
+    def _add_to(self, before: bytes | None) -> bytes:
+        """Return the entry that replaces `before`, which is None if the key has no value."""
+        increment = self.increment
+        try:
+            self._total = increment.amount + (_decode_integer(value_of(before)) if before else 0)
+        except DECODE_ERRORS:
+            raise RejectedError(
+                "the stored value is not a valid int; open the bucket with a compatible value type",
+                reason=NOT_AN_INTEGER,
+            ) from None
+        if self._total not in COUNTER_RANGE:
+            raise RejectedError("the result is out of the 64-bit range", reason=OVERFLOW)
+        flags = CONDITIONAL | EVICTABLE if increment.is_evictable else CONDITIONAL
+        if increment.keeps_expiry and before and expiry_of(before):
+            flags |= KEEPS_EXPIRY
+        return self._from_wire(
+            pack_entry(NO_VERSION, expiry=increment.ttl_ms, flags=flags, value=encode(self._total))
+        )
+
+    def _result_of(self, version: bytes) -> object:
+        return CounterValue(self._total)
+
+
+class IncrementGroup(NamedTuple):
+    """What increments must have in common to be combined."""
+
+    slot: int
+    name: bytes
+    is_local: bool
+    """Whether they originate on this node, rather than having been sent here to be coordinated."""
+    is_negative: bool
+    """Amounts of one sign are monotonic, so no intermediate result can be out of range."""
+    ttl_ms: int
+    keeps_expiry: bool
+    is_evictable: bool
+
+
+class PendingIncrement(msgspec.Struct, gc=False):
+    """An increment that is waiting for its turn or is part of a sum in flight."""
+
+    number: int
+    group: IncrementGroup
+    amount: int
+    deadline: float
+
+
+class IncrementCombiner:
+    """Combines the concurrent increments of each key.
+
+    Args:
+        next_number: Returns an unused operation number.
+        start: Starts the operation for a sum, given its number, its group, the increment and the
+            deadline. The operation's result must be passed to `finish`.
+        deliver: Receives the number and the result of each increment.
+    """
+
+    def __init__(
+        self,
+        next_number: Callable[[], int],
+        start: Callable[[int, IncrementGroup, Increment, float], None],
+        deliver: Callable[[int, object], None],
+    ) -> None:
+        self._next_number = next_number
+        self._start = start
+        self._deliver = deliver
+        self.pending: dict[int, PendingIncrement] = {}
+        """All unfinished increments, by number."""
+        self.sums: dict[int, list[PendingIncrement]] = {}
+        """The increments in each sum in flight, earliest deadline first, by operation number."""
+        self._queues: dict[IncrementGroup, tuple[int, dict[int, PendingIncrement]]] = {}
+        """For each group, the number of a sum in flight and the increments that wait for it."""
+
+    def add(
+        self,
+        number: int,
+        slot: int,
+        name: bytes,
+        increment: Increment,
+        deadline: float,
+        *,
+        is_local: bool,
+    ) -> None:
+        """Start an increment, or queue it behind the sum in flight."""
+        amount, *options = msgspec.structs.astuple(increment)
+        group = IncrementGroup(slot, name, is_local, amount < 0, *options)
+        pending = self.pending[number] = PendingIncrement(number, group, amount, deadline)
+        queue = self._queues.get(group)
+        if queue is not None and self.sums[queue[0]][0].deadline <= deadline:
+            queue[1][number] = pending
+        else:
+            self._start_sum([pending])
+
+    def forget(self, number: int) -> None:
+        """Abandon an increment. It may still take effect if it is already part of a sum."""
+        pending = self.pending.pop(number, None)
+        if pending is not None and pending.group in self._queues:
+            self._queues[pending.group][1].pop(number, None)
+
+    def finish(self, number: int, result: object, now: float) -> None:
+        """Distribute the result of a sum, and start the increments that were waiting for it."""
+        members = self.sums.pop(number)
+        group = members[0].group
+        waiting: list[PendingIncrement] = []
+        if group in self._queues and self._queues[group][0] == number:
+            waiting += self._queues.pop(group)[1].values()
+        if isinstance(result, CounterValue):
+            value = result.value - sum([member.amount for member in members])
+            for member in members:
+                value += member.amount
+                self._finish_one(member, CounterValue(value))
+        elif isinstance(result, MicroosError) and result.reason == OVERFLOW and len(members) > 1:
+            for member in members:  # Some of them may fit individually.
+                self._start_sum([member])
+        else:
+            for member in members:
+                self._finish_one(member, copy(result))
+        for batch in _batches(waiting, now):
+            if batch[0].deadline > now:
+                self._start_sum(batch)
+            else:
+                self._finish_one(batch[0], queue_timeout_error())
+
+    def _finish_one(self, member: PendingIncrement, result: object) -> None:
+        if self.pending.pop(member.number, None) is not None:
+            self._deliver(member.number, result)
+
+    def _start_sum(self, members: list[PendingIncrement]) -> None:
+        number, group = self._next_number(), members[0].group
+        self.sums[number] = members
+        self._queues.setdefault(group, (number, {}))
+        amount = sum([member.amount for member in members])
+        increment = Increment(amount, group.ttl_ms, group.keeps_expiry, group.is_evictable)
+        self._start(number, group, increment, members[0].deadline)
+
+    def check(self) -> None:
+        """Assert that every increment is either part of a sum or waiting for one."""
+        known = {member.number for members in self.sums.values() for member in members}
+        for number, waiting in self._queues.values():
+            deadline = self.sums[number][0].deadline
+            assert all(deadline <= self.pending[each].deadline for each in waiting)
+            known.update(waiting)
+        assert self.pending.keys() <= known
+
+
+def _batches(waiting: list[PendingIncrement], now: float) -> Iterator[list[PendingIncrement]]:
+    """Split increments into batches with similar deadlines. An expired one is yielded alone."""
+    batch: list[PendingIncrement] = []
+    amount = 0
+    for each in sorted(waiting, key=lambda each: each.deadline):
+        amount += each.amount
+        if batch and (
+            each.deadline - now >= DEADLINE_SPREAD * (batch[0].deadline - now)
+            or abs(amount) > AMOUNT_MAX
+        ):
+            yield batch
+            batch, amount = [], each.amount
+        batch.append(each)
+    if batch:
+        yield batch
