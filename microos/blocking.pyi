@@ -619,6 +619,7 @@ class Kv:
         consistency: ConsistencyLevel = ...,
         evict: bool = ...,
         durable: bool = ...,
+        near_cache: bool = ...,
     ) -> Bucket[T]: ...
     @overload
     def bucket(
@@ -630,6 +631,7 @@ class Kv:
         consistency: ConsistencyLevel = ...,
         evict: bool = ...,
         durable: bool = ...,
+        near_cache: bool = ...,
     ) -> Bucket[Any]: ...
     def existing_bucket(self, name: str, type: Any = ...) -> Bucket[Any]: ...
     def is_durable(self, name: str) -> bool: ...

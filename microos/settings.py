@@ -85,6 +85,7 @@ _Number = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 _DatagramSize = Annotated[int, Meta(ge=1200, le=1400)]
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
+_Staleness = Annotated[float, Meta(ge=0.1, le=3600.0)]
 _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
@@ -425,6 +426,17 @@ class KvSettings(Section, frozen=True, kw_only=True):
     memory: _Memory = 256 * 1024 * 1024
     """The memory limit in bytes for the keys and tombstones stored on this node. A put that would
     exceed the limit is rejected, but deleting an existing key is always allowed.
+    """
+
+    near_cache_memory: _Memory = 64 * 1024 * 1024
+    """The memory limit in bytes for this process's near cache, which evicts the least recently used
+    keys. Each key incurs about 1.5 KiB of overhead in addition to its name and value.
+    """
+
+    near_cache_staleness: _Staleness = 2.0
+    """The maximum number of seconds for which the near cache may miss another process's write.
+    Writes normally invalidate it within a network round trip, so this bound matters only during
+    failures. A process that caches keys polls each of their owners four times per interval.
     """
 
     durable_quota: _Quota = limits.KV_DURABLE_QUOTA

@@ -301,7 +301,7 @@ RARE = {
         "microos._admin.registry",
     ),
     *("microos.db._service", "microos.event._redis", "microos.event._remote"),
-    *("microos._portal.blocked_loop", "microos.trace._export"),
+    *("microos._portal.blocked_loop", "microos.trace._export", "microos.kv._near_cache"),
 }
 """Modules that few nodes need. They are imported at their first use."""
 

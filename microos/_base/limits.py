@@ -443,6 +443,15 @@ KV_WATCHERS_MAX = 500_000
 A key counts once for each node that watches it. Watches beyond this limit fall back to polling.
 """
 
+KV_NEAR_CACHE_WATCHERS_MAX = 400_000
+"""An owner with this many key watches declines further keys from nodes that use a near cache."""
+
+KV_NEAR_CACHE_KEYS = 100_000
+"""The maximum number of keys in one node's near cache, regardless of `kv.near_cache_memory`."""
+
+KV_IDLE_WATCHES_MAX = 8192
+"""The maximum number of keys that a node keeps watching in case they are needed again soon."""
+
 KV_WATCH_BATCH = 512
 """The maximum number of keys per change notification."""
 

@@ -10,7 +10,7 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property, wraps
+from functools import cached_property, lru_cache, wraps
 from types import SimpleNamespace
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
@@ -29,6 +29,12 @@ Q = ParamSpec("Q")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 Done_co = TypeVar("Done_co", covariant=True)
+
+MEMOIZED_KEYS = 1024
+"""How many keys a near-cached function memoizes, because hashing costs far more than a hit."""
+
+MEMOIZED_LENGTH = 128
+"""The maximum length of a string or bytes argument whose key is memoized."""
 
 
 class CachedFunction(Protocol[P, R_co, Done_co]):
@@ -56,8 +62,9 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
         """Invalidate the cached result for these arguments, cluster-wide.
 
         Once this method returns, calls to the cached function never receive a result whose
-        computation started before the invalidation. To invalidate a cached method, access it
-        through the class: `Shop.price.invalidate(shop, "book")`.
+        computation started before the invalidation. With `near_cache=True`, other processes may lag
+        by up to `kv.near_cache_staleness` seconds. To invalidate a cached method, access it through
+        the class: `Shop.price.invalidate(shop, "book")`.
 
         Args:
             args: The positional arguments of the call to invalidate.
@@ -102,7 +109,9 @@ class CacheDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> CachedFunction[P, R, None]: ...
 
 
-def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorator:
+def cached(
+    *, ttl: float, timeout: float = 30.0, name: str = "", near_cache: bool = False
+) -> CacheDecorator:
     """Return a decorator that caches a function's results cluster-wide.
 
     Results are stored in the KV store, keyed by the arguments and their types. The decorated
@@ -129,6 +138,9 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
             name, closures and bound methods share results only if they captured the same immutable
             values. Lambdas, and functions that captured any other kind of value, never share
             results, although `invalidate` and `clear` still apply to all workers.
+        near_cache: If true, also keep recently used results in this process's memory, and return
+            them without any I/O. After `invalidate` or `clear`, other processes may then return the
+            old result for up to `kv.near_cache_staleness` seconds. Defaults to False.
 
     Raises:
         TypeError: If the return type isn't supported. The decorated function also raises
@@ -155,7 +167,7 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
             raise ValueError(f"{argument} must be positive, got {value!r}")
 
     def decorate(function: Callable[..., Any], /) -> Any:
-        results = _CachedResults(function, name, ttl, timeout)
+        results = _CachedResults(function, name, ttl, timeout, near_cache)
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap_blocking
         call, run = wrap(function, results)
         wrapper: Any = wraps(function)(call)
@@ -168,6 +180,8 @@ def cached(*, ttl: float, timeout: float = 30.0, name: str = "") -> CacheDecorat
     return decorate
 
 
+_MISS = object()
+
 _Operation = Callable[[ResultCache], Coroutine[Any, Any, None]]
 
 
@@ -175,7 +189,10 @@ def _wrap_async(function: Callable[..., Any], results: _CachedResults) -> tuple[
     """Return the caching wrapper, and a function that runs an operation on its cache."""
 
     async def call(*args: Any, **kwargs: Any) -> Any:
-        with results.lookup(args, kwargs) as (node, lookup):
+        key, node = results.locate(args, kwargs)
+        if (result := results.find_near(node, key)) is not _MISS:
+            return result
+        with results.lookup(node, key) as lookup:
             while (data := await _in_node(node, lookup.find())) is not None:
                 # The entry may have been written by another version of the application.
                 with suppress(Exception):
@@ -195,7 +212,10 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
     """Like `_wrap_async`, for a `def` function."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        with results.lookup(args, kwargs) as (node, lookup):
+        key, node = results.locate(args, kwargs)
+        if (result := results.find_near(node, key)) is not _MISS:
+            return result
+        with results.lookup(node, key) as lookup:
             in_node = node._for_threads._front_end.run
             while (data := in_node(lookup.find())) is not None:
                 with suppress(Exception):
@@ -225,7 +245,9 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
 class _CachedResults:
     """The codec, key scheme and per-node caches of one cached function."""
 
-    def __init__(self, function: Callable[..., Any], name: str, ttl: float, timeout: float) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str, ttl: float, timeout: float, near_cache: bool
+    ) -> None:
         if not (name or hasattr(function, "__qualname__")):
             raise TypeError(
                 f"cannot derive a cache name from a {type(function).__name__} object; pass name= "
@@ -241,6 +263,14 @@ class _CachedResults:
         self._signature = inspect.signature(function)
         self._ttl = ttl
         self._timeout = timeout
+        self._near_cache = near_cache
+        defaults = [each.default for each in self._signature.parameters.values()]
+        self._memoizes_keys = near_cache and all(
+            default is inspect._empty or _is_scalar(default) for default in defaults
+        )
+        self._memoized_key = lru_cache(MEMOIZED_KEYS, typed=True)(
+            lambda *args, **kwargs: self.key_of(args, kwargs)
+        )
         self._caches: WeakKeyDictionary[Node, ResultCache] = WeakKeyDictionary()
         with suppress(NameError):  # The annotation may name a class that is defined later.
             _ = self.codec
@@ -261,7 +291,9 @@ class _CachedResults:
         node._portal.check_process()
         cache = self._caches.get(node)
         if cache is None:
-            cache = self._caches[node] = node.kv._cache(self.name, self._ttl, self._timeout)
+            cache = self._caches[node] = node.kv._cache(
+                self.name, self._ttl, self._timeout, self._near_cache
+            )
         return cache
 
     def invalidate(
@@ -284,18 +316,32 @@ class _CachedResults:
                 f"{self.name}: cannot build a cache key from the arguments: {error}"
             ) from None
 
-    @contextmanager
-    def lookup(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Iterator[tuple[Node, CacheLookup]]:
-        """Yield the node and the cache lookup for a call, releasing the claim if the call fails."""
+    def locate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, Node]:
+        """Return a call's complete cache key, and the node to look it up on."""
         # Resolve the codec now, so that an unsupported return type isn't mistaken for a corrupt
         # cache entry later.
         _ = self.codec
-        key, node = self.key_of(args, kwargs), handle_of(current_node())
-        lookup = CacheLookup(self.cache_of(node), key + self._suffix)
+        if self._memoizes_keys and all(map(_is_scalar, (*args, *kwargs.values()))):
+            key = self._memoized_key(*args, **kwargs)
+        else:
+            key = self.key_of(args, kwargs)
+        return key + self._suffix, handle_of(current_node())
+
+    def find_near(self, node: Node, key: bytes) -> Any:
+        """Return a result from the near cache, or `_MISS`."""
+        if self._near_cache:
+            cache = self.cache_of(node)
+            with suppress(Exception):  # The full lookup handles denials and undecodable results.
+                if (data := cache.find_near(key)) is not None:
+                    return self.codec.decode(data)
+        return _MISS
+
+    @contextmanager
+    def lookup(self, node: Node, key: bytes) -> Iterator[CacheLookup]:
+        """Yield the cache lookup for a call, releasing the claim if the call fails."""
+        lookup = CacheLookup(self.cache_of(node), key)
         try:
-            yield node, lookup
+            yield lookup
         except Exception:
             lookup.has_failed = True
             raise
@@ -304,6 +350,13 @@ class _CachedResults:
                 lookup.close()
             elif not lookup.is_settled:
                 node._portal.post(lookup.close)
+
+
+def _is_scalar(value: Any) -> bool:
+    """Return whether a value is small and immutable, and has the same key as any equal value."""
+    if type(value) in (str, bytes):
+        return len(value) <= MEMOIZED_LENGTH
+    return value is None or type(value) in (int, bool)
 
 
 def _namespace_of(function: Callable[..., Any]) -> tuple[bytes, bytes]:

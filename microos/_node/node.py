@@ -95,7 +95,8 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
     def create() -> Kv:
         kernel, settings = node._kernel, node._kernel.settings
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-        return Kv(kernel, driver, DurableStore(kernel), node._losses, settings.kv.timeout)
+        durable = DurableStore(kernel)
+        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, node._run_in_node)
 
     return create
 
@@ -220,6 +221,13 @@ class Node(Handle):
         kernel.transport.links.on_control = control.serve
         kernel.telemetry.add_queues(self._portal_queues)
         kernel.telemetry.add_queues(control.queues)
+
+    def _run_in_node(self, function: Callable[[], None]) -> None:
+        """Run a function in the node's thread, without waiting for it. Thread-safe."""
+        if self._portal.is_in_node_thread():
+            function()
+        else:
+            self._portal.post(function)
 
     def _create_features(
         self,

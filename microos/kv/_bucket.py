@@ -18,7 +18,7 @@ Raft log, and `ServerBucket` on an external server such as Redis.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from math import inf
@@ -199,6 +199,7 @@ class Bucket(Handle, Generic[T]):
         entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         return self._item(key, entry)
 
+    @in_caller
     async def exists(
         self,
         key: str | bytes,
@@ -216,9 +217,11 @@ class Bucket(Handle, Generic[T]):
         Raises:
             NoQuorumError: If too few replicas responded in time.
         """
-        entry = await self._read(
-            _encode_key(key), self._is_consistency_one(consistency), self._resolve_timeout(timeout)
+        consistency_one, wait = (
+            self._is_consistency_one(consistency),
+            self._resolve_timeout(timeout),
         )
+        entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         return entry is not None and not is_tombstone(entry)
 
     @in_caller
@@ -265,12 +268,7 @@ class Bucket(Handle, Generic[T]):
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
         """Return the keys that exist, each with its encoded value."""
-        entries = await self._read_all(list(names.values()), consistency_one, wait)
-        return [
-            (key, value_of(entry))
-            for key, entry in zip(names, entries, strict=True)
-            if entry is not None and not is_tombstone(entry)
-        ]
+        return values_of(names, await self._read_all(list(names.values()), consistency_one, wait))
 
     @overload
     def scan(
@@ -312,8 +310,8 @@ class Bucket(Handle, Generic[T]):
             # bound memory usage.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
-            by_key = dict(zip(keys, names, strict=True))
-            found = await self._read_values(by_key, self._is_consistency_one(None), wait)
+            entries = await self._read_all(names, self._is_consistency_one(None), wait)
+            found = values_of(keys, entries)
             page = ScanPage(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
@@ -787,6 +785,15 @@ class Bucket(Handle, Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name} {self._consistency}>"
+
+
+def values_of(keys: Iterable[K], entries: Iterable[bytes | None]) -> list[tuple[K, bytes]]:
+    """Pair the keys that exist with their encoded values."""
+    return [
+        (key, value_of(entry))
+        for key, entry in zip(keys, entries, strict=True)
+        if entry is not None and not is_tombstone(entry)
+    ]
 
 
 def batches(

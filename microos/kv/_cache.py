@@ -29,6 +29,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 import trio
@@ -37,6 +38,10 @@ from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos.errors import ConflictError, MicroosError
 from microos.kv._bucket import Bucket, Item
+from microos.kv._ring_bucket import RingBucket
+
+if TYPE_CHECKING:
+    from microos.kv._near_cache import NearCachedBucket
 
 _logger = logging.getLogger("microos.kv")
 
@@ -54,8 +59,8 @@ class ResultCache(msgspec.Struct, eq=False):
 
     Args:
         name: The function's name, for log messages.
-        values: A bucket with eviction enabled.
-        claims: The same bucket with eviction disabled.
+        values: A bucket with eviction enabled, and with a near cache if the function uses one.
+        claims: The same bucket with both disabled.
         ttl: Seconds until a value expires.
         timeout: Seconds until a claim expires, and the total time a caller waits for other loaders.
     """
@@ -63,7 +68,7 @@ class ResultCache(msgspec.Struct, eq=False):
     kernel: Kernel
     name: str
     values: Bucket[bytes]
-    claims: Bucket[bytes]
+    claims: RingBucket[bytes]
     ttl: float
     timeout: float
     _reported: set[type] = set()
@@ -74,13 +79,19 @@ class ResultCache(msgspec.Struct, eq=False):
             self._reported.add(type(error))
             _logger.warning("failed to cache the result of %s: %s", self.name, error)
 
+    def find_near(self, key: bytes) -> bytes | None:
+        """Return a value from the near cache, which must be enabled, or None. Thread-safe."""
+        data = cast("NearCachedBucket[bytes]", self.values)._get_cached(key)
+        return data[len(VALUE) :] if data is not None and data.startswith(VALUE) else None
+
     async def invalidate(self, key: bytes) -> None:
         """Remove a key's value, or the claim of a load in progress."""
         # Try twice, because the first conflict may be caused by a loader replacing its claim with a
         # stale value. A second conflict means that the stale value has been replaced as well.
         for _ in range(2):
-            item = await self.values.read(key)
+            item = await self.claims.read(key)
             if item is None:
+                self.claims._invalidate((key,))  # Another process may have just removed the value.
                 return
             with suppress(ConflictError):
                 await self.claims.delete(key, if_version=item.version)
@@ -102,11 +113,12 @@ class ResultCache(msgspec.Struct, eq=False):
 
         async with trio.open_nursery() as nursery:
             try:
-                async for key, _ in self.values.scan(prefix):
+                async for key, _ in self.claims.scan(prefix):
                     await slots.acquire()
                     nursery.start_soon(invalidate, key)
             except MicroosError as error:
                 failure = error
+        self.claims._invalidate_prefix(prefix)
         if failure is not None:
             raise failure
 

@@ -311,6 +311,10 @@ class StoreDriver(StoreCoordinator):
     # State.
 
     @property
+    def watches(self) -> KeyWatches:
+        return self._watches
+
+    @property
     def core(self) -> StoreCore:
         """The store core. A node that owns no keys starts it lazily, on first use.
 

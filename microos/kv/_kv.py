@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
+from operator import call
 from typing import Any, TypeVar, cast, overload
 
 import msgspec
@@ -18,7 +21,7 @@ from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
 from microos.kv._losses import DataLoss, DataLossMachine
-from microos.kv._ring_bucket import RingBucket
+from microos.kv._ring_bucket import NearCacheHolder, RingBucket
 from microos.ring.core import StoreCore
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
@@ -95,12 +98,16 @@ class Kv(Handle):
         durable: DurableStore,
         losses: DataLossMachine,
         timeout: float,
+        run_in_node: Callable[[Callable[[], None]], None] = call,
     ) -> None:
         self._kernel = kernel
         self._driver = driver
         self._timeout = timeout
         self._durable = durable
         self._losses = losses
+        self._run_in_node = run_in_node
+        self._near = NearCacheHolder()
+        self._near_lock = threading.Lock()
 
     @overload
     def bucket(
@@ -112,6 +119,7 @@ class Kv(Handle):
         consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
+        near_cache: bool = False,
     ) -> Bucket[T]: ...
     @overload
     def bucket(
@@ -123,6 +131,7 @@ class Kv(Handle):
         consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
+        near_cache: bool = False,
     ) -> Bucket[Any]: ...
     @any_thread
     def bucket(
@@ -134,6 +143,7 @@ class Kv(Handle):
         consistency: ConsistencyLevel = "quorum",
         evict: bool = False,
         durable: bool = False,
+        near_cache: bool = False,
     ) -> Bucket[Any]:
         """Return a handle to a bucket. This performs no I/O, and buckets need not be created first.
 
@@ -157,20 +167,38 @@ class Kv(Handle):
                 power loss of all nodes and is included in backups. Every operation is then
                 linearizable regardless of `consistency`, and needs a majority of the voters. All
                 durable buckets share the `kv.durable_quota`. Defaults to False.
+            near_cache: If true, `get`, `get_many` and `exists` serve recently read keys from this
+                process's memory, without any I/O, unless you pass them a `consistency` level. The
+                process still reads its own writes, but may miss another process's write for up to
+                `kv.near_cache_staleness` seconds. Defaults to False.
 
         Raises:
-            ValueError: If both `durable` and `evict` are set, or an argument is out of range.
+            ValueError: If `durable` is combined with `evict`, if `near_cache` is combined with
+                `durable` or `consistency="one"`, or if an argument is out of range.
         """
         if durable and evict:
             raise ValueError(
                 f"bucket {name!r}: durable=True cannot be combined with evict=True because "
                 "durable buckets do not support eviction"
             )
+        if near_cache and (durable or consistency == "one"):
+            other = "durable=True" if durable else "consistency='one'"
+            raise ValueError(
+                f"bucket {name!r}: near_cache=True cannot be combined with {other} because a "
+                "quorum of in-memory replicas must confirm each cached value; omit one of the two"
+            )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
         if durable:
             return DurableBucket(options, self._kernel, self._driver, self._durable)
-        access, declared = self._kernel.access, self._durable.declared
-        return RingBucket(options, self._driver, access, declared, evict=evict)
+        shared = self._driver, self._kernel.access, self._durable.declared, self._near
+        if not near_cache:
+            return RingBucket(options, *shared, evict=evict)
+        from microos.kv._near_cache import NearCache, NearCachedBucket
+
+        with self._near_lock:
+            if self._near.cache is None:
+                self._near.cache = NearCache(self._kernel, self._driver.watches, self._run_in_node)
+        return NearCachedBucket(options, *shared, evict=evict)
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:
@@ -220,9 +248,10 @@ class Kv(Handle):
         """
         return self._losses.last
 
-    def _cache(self, name: str, ttl: float, timeout: float) -> ResultCache:
+    def _cache(self, name: str, ttl: float, timeout: float, near_cache: bool) -> ResultCache:
         """Return the result cache for a `microos.cached` function. Thread-safe."""
-        values, claims = self.bucket(name, bytes, evict=True), self.bucket(name, bytes)
+        values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
+        claims = cast(RingBucket[bytes], self.bucket(name, bytes))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
     async def _wait_ready(self) -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from microos._base import limits
 from microos._base.handle import Executor
@@ -24,7 +24,16 @@ from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
+if TYPE_CHECKING:
+    from microos.kv._near_cache import NearCache
+
 T = TypeVar("T")
+
+
+class NearCacheHolder:
+    """Shares a node's near cache with all of its buckets, including those opened before it."""
+
+    cache: NearCache | None = None
 
 
 class RingBucket(Bucket[T]):
@@ -36,6 +45,7 @@ class RingBucket(Bucket[T]):
         driver: StoreDriver,
         access: Authorizer,
         durable: DurableNames,
+        near: NearCacheHolder,
         *,
         evict: bool,
     ) -> None:
@@ -43,6 +53,7 @@ class RingBucket(Bucket[T]):
         self._driver = driver
         self._access = access
         self._durable = durable
+        self._near = near
         self._flags = EVICTABLE if evict else 0
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
@@ -56,6 +67,15 @@ class RingBucket(Bucket[T]):
                 "different name for the in-memory bucket",
                 reason="bucket_kind",
             )
+
+    def _invalidate(self, keys: Iterable[bytes]) -> None:
+        """Drop keys from the near cache. Every write must call this, whatever its outcome."""
+        if self._near.cache is not None:
+            self._near.cache.invalidate([self._prefix + key for key in keys])
+
+    def _invalidate_prefix(self, prefix: bytes) -> None:
+        if self._near.cache is not None:
+            self._near.cache.clear(self._prefix + prefix)
 
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
@@ -151,9 +171,12 @@ class RingBucket(Bucket[T]):
                 )
 
         operation = "delete" if value is None else "put"
-        written = await self._driver.run(
-            f"{operation} {self.name}", begin, deadline, len(value or b"")
-        )
+        try:
+            written = await self._driver.run(
+                f"{operation} {self.name}", begin, deadline, len(value or b"")
+            )
+        finally:
+            self._invalidate((key,))
         assert isinstance(written, int)
         return Version(written)
 
@@ -168,7 +191,12 @@ class RingBucket(Bucket[T]):
                 self._write_starter(key, value, ttl_ms, None, consistency_one, deadline)
                 for key, value in batch
             ]
-            results += await self._driver.run_all(f"put_many {self.name}", begin, deadline, size)
+            try:
+                results += await self._driver.run_all(
+                    f"put_many {self.name}", begin, deadline, size
+                )
+            finally:
+                self._invalidate(key for key, _ in batch)
         return results
 
     def _write_starter(
@@ -208,7 +236,10 @@ class RingBucket(Bucket[T]):
         slot, name = slot_of(self._seed, key), self._prefix + key
         run_operation = partial(self._driver.run, f"update {self.name}")
         target = RingUpdateTarget(run_operation, slot, name, self._flags)
-        await self._driver.updates.update(name, target, change, wait, run=run)
+        try:
+            await self._driver.updates.update(name, target, change, wait, run=run)
+        finally:
+            self._invalidate((key,))
 
     def _can_increment(self, amount: int) -> bool:
         # The coordinator doesn't know the bucket's type, so it can't enforce any constraints.
@@ -232,6 +263,8 @@ class RingBucket(Bucket[T]):
                 raise
             kind = TypeError if error.reason == OVERFLOW else RejectedError
             raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
+        finally:
+            self._invalidate((encoded_key,))
         assert isinstance(counter, CounterValue)
         return counter.value
 

@@ -10,6 +10,10 @@ Each key is watched on all of its live owners. Every acknowledged write reaches 
 those owners, so the watcher doesn't need to detect that an owner has failed or missed a write.
 After any error, the stream is reopened and the owner reports the current entry header of every
 watched key. This ensures that no change is missed, without rereading unchanged keys.
+
+The near cache (`_near_cache.py`) also needs to know that a key has *not* changed. A poll that
+leaves nothing unreported proves this up to the time at which the poll was sent, and so renews the
+stream's *lease*.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -40,6 +45,9 @@ from microos.ring.messages import (
 from microos.ring.ring import ReplicaOwner
 from microos.ring.watchers import POLL_SECONDS
 
+if TYPE_CHECKING:
+    from microos.kv._near_cache import NearCache
+
 REOPEN_BACKOFF = Backoff(0.1, 2.0)
 """The delay before restarting a failed stream."""
 
@@ -51,16 +59,30 @@ LINGER = 5.0
 last task has stopped waiting on it.
 """
 
+POLLS_PER_LEASE = 4
+"""How often a lease is renewed. Two polls fit into half a lease, which leaves half for delays."""
+
+DECLINED_RETRY_DELAY = 30.0
+"""Seconds after which the near cache's keys are offered again to an owner that had no room."""
+
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
 
 
+class StreamLease:
+    """Until when, according to `Clock.timer`, the near cache may rely on a stream's reports."""
+
+    until = -inf
+
+
 class _WatchedKey:
-    __slots__ = ("heads", "reported", "slot", "unwatched_at", "waiters")
+    __slots__ = ("heads", "leases", "reported", "slot", "unwatched_at", "waiters")
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
         self.heads: dict[ReplicaOwner, bytes | None] = {}
         """The entry header that each owner last reported, or None if it stores no entry."""
+        self.leases: dict[ReplicaOwner, StreamLease] = {}
+        """The leases of the owners that are certain to report the next change to their header."""
         self.unwatched_at: ReplicaOwner | None = None
         """An owner that declined to watch this key because it has reached its watch limit."""
         self.waiters = 0
@@ -72,7 +94,11 @@ class _OwnerStream:
 
     def __init__(self, owner: ReplicaOwner) -> None:
         self.owner = owner
-        self.names: dict[bytes, None] = {}
+        self.names: dict[bytes, float] = {}
+        """For each key, the value of `updates` after it was last sent, or inf until it is sent."""
+        self.updates = 0
+        """The number of `WatchKeysRequest`s sent since the stream was opened."""
+        self.lease = StreamLease()
         self.unsent: OrderedDict[bytes, None] = OrderedDict()
         """The keys added or removed since the last request to the owner."""
         self.number = 0
@@ -106,6 +132,7 @@ class KeyWatches:
         """Keys that were already idle at the last sweep, and will be dropped by the next."""
         self._is_sweep_scheduled = False
         self._is_closed = False
+        self.cache: NearCache | None = None
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
         """Wait until a key should be reread.
@@ -116,17 +143,11 @@ class KeyWatches:
         Returns:
             A newer header from one of the owners, or `known` if a change may have gone unreported.
         """
-        key = self._keys.get(name)
-        if key is None:
-            key = self._keys[name] = _WatchedKey(slot)
-            if slot not in self._owners:
-                self._owners[slot] = self._owners_up(slot)
-            self._move(name, key, (), self._owners[slot])
-            self._flush_all()
-        self._idle.pop(name, None)
-        self._expiring.pop(name, None)
-        key.waiters += 1
+        is_new = name not in self._keys
+        key = self.acquire(slot, name)
         try:
+            if is_new:
+                self.flush()
             while not self._is_closed:
                 for head in key.heads.values():
                     if head is not None and is_newer(head, known):
@@ -142,10 +163,38 @@ class KeyWatches:
                     break
             return known
         finally:
-            key.waiters -= 1
-            if not key.waiters:
-                self._idle[name] = None
-                self._schedule_sweep()
+            self.release(name)
+
+    def acquire(self, slot: int, name: bytes) -> _WatchedKey:
+        """Watch a key until the matching `release`. Call `flush` to tell the owners."""
+        key = self._keys.get(name)
+        if key is None:
+            key = self._keys[name] = _WatchedKey(slot)
+            if slot not in self._owners:
+                self._owners[slot] = () if self._is_closed else self._owners_up(slot)
+            self._move(name, key, (), self._owners[slot])
+        self._idle.pop(name, None)
+        self._expiring.pop(name, None)
+        key.waiters += 1
+        return key
+
+    def release(self, name: bytes) -> None:
+        key = self._keys[name]
+        key.waiters -= 1
+        if key.waiters:
+            return
+        if (
+            self.cache is not None
+            and len(self._idle) + len(self._expiring) >= limits.KV_IDLE_WATCHES_MAX
+        ):
+            self._unwatch(name)  # The cache can evict keys much faster than they are swept.
+        else:
+            self._idle[name] = None
+        self._schedule_sweep()
+
+    def key(self, name: bytes) -> _WatchedKey:
+        """Return what the owners have reported about an acquired key."""
+        return self._keys[name]
 
     def close(self) -> None:
         """Wake all waiters and discard all streams, because the node has stopped."""
@@ -153,6 +202,8 @@ class KeyWatches:
         self._streams.clear()
         for key in self._keys.values():
             key.reported.unpark_all()
+        if self.cache is not None:
+            self.cache.clear()
 
     def reroute(self) -> None:
         """Move the watches to the current owners after a ring or membership change."""
@@ -163,7 +214,18 @@ class KeyWatches:
         if before != self._owners:
             for name, key in self._keys.items():
                 self._move(name, key, before[key.slot], self._owners[key.slot])
-            self._flush_all()
+            self.flush()
+            self._revalidate(
+                [
+                    name
+                    for name, key in self._keys.items()
+                    if before[key.slot] != self._owners[key.slot]
+                ]
+            )
+
+    def _revalidate(self, names: list[bytes]) -> None:
+        if self.cache is not None:
+            self.cache.revalidate(names)
 
     def _owners_up(self, slot: int) -> tuple[ReplicaOwner, ...]:
         core = self._core()
@@ -181,13 +243,20 @@ class KeyWatches:
                 del self._streams[owner].names[name]
                 self._streams[owner].unsent[name] = None
                 key.heads.pop(owner, None)
+                key.leases.pop(owner, None)
                 if key.unwatched_at == owner:
                     key.unwatched_at = None
         for owner in new:
             if owner not in old:
                 if owner not in self._streams:
                     self._streams[owner] = _OwnerStream(owner)
-                self._streams[owner].names[name] = self._streams[owner].unsent[name] = None
+                self._streams[owner].names[name] = inf
+                self._streams[owner].unsent[name] = None
+
+    def _unwatch(self, name: bytes) -> None:
+        key = self._keys.pop(name)
+        if not self._is_closed:
+            self._move(name, key, self._owners[key.slot], ())
 
     def _schedule_sweep(self) -> None:
         if not self._is_sweep_scheduled and (self._idle or self._expiring) and not self._is_closed:
@@ -200,16 +269,16 @@ class KeyWatches:
             return
         expired, self._expiring, self._idle = self._expiring, self._idle, {}
         for name in expired:
-            key = self._keys.pop(name)
-            self._move(name, key, self._owners[key.slot], ())
-        self._flush_all()
+            self._unwatch(name)
+        self.flush()
         self._is_sweep_scheduled = False
         self._schedule_sweep()
 
     # Streams.
 
-    def _flush_all(self) -> None:
-        for stream in list(self._streams.values()):
+    def flush(self) -> None:
+        """Tell the owners which keys have been added and removed."""
+        for stream in () if self._is_closed else list(self._streams.values()):
             self._flush(stream)
 
     def _flush(self, stream: _OwnerStream) -> None:
@@ -228,7 +297,12 @@ class KeyWatches:
         is_new, stream.is_busy = not stream.number, True
         if is_new:
             stream.number = self._last_number = self._last_number + 1
-        request = WatchKeysRequest(*self._header(stream), stream.number, is_new, add, remove)
+        stream.updates += 1
+        for _, name in add:
+            stream.names[name] = stream.updates
+        request = WatchKeysRequest(
+            *self._header(stream), stream.number, is_new, add, remove, self.cache is not None
+        )
         self._send(stream, request, partial(self._on_watch_response, stream, request))
 
     def _on_watch_response(
@@ -239,23 +313,45 @@ class KeyWatches:
                 if name in stream.names:
                     self._keys[name].unwatched_at = stream.owner
                     self._keys[name].reported.unpark_all()
+            if self.cache is not None:
+                self.cache.declined.inc(len(request.add))
+                retry = partial(self._resend, stream, [name for _, name in request.add])
+                self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
         stream.is_busy = False
         if not stream.is_polling:
             self._poll(stream)
         self._flush(stream)
 
+    def _resend(self, stream: _OwnerStream, names: list[bytes]) -> None:
+        stream.unsent.update((name, None) for name in names if name in stream.names)
+        self._flush(stream)
+
     def _poll(self, stream: _OwnerStream) -> None:
         stream.is_polling = True
-        request = PollKeysRequest(*self._header(stream), stream.number)
-        self._send(stream, request, partial(self._on_poll_response, stream))
+        wait = POLL_SECONDS if self.cache is None else self.cache.staleness / POLLS_PER_LEASE
+        request = PollKeysRequest(*self._header(stream), stream.number, int(wait * 1000.0))
+        self._send(stream, request, partial(self._on_poll_response, stream, self._clock.timer()))
 
-    def _on_poll_response(self, stream: _OwnerStream, response: KeyChangesResponse) -> None:
+    def _on_poll_response(
+        self, stream: _OwnerStream, sent_at: float, response: KeyChangesResponse
+    ) -> None:
         stream.failures = 0
         for name, head in response.heads:
             if name in stream.names:
                 key = self._keys[name]
                 key.heads[stream.owner] = head
+                # An earlier report may predate the key's removal from the stream.
+                if response.updates >= stream.names[name]:
+                    key.leases[stream.owner] = stream.lease
                 key.reported.unpark_all()
+        if self.cache is not None:
+            lease, number = stream.lease, stream.number
+            # Revalidate first, because other threads rely on the lease as soon as it is renewed.
+            self.cache.revalidate([name for name, _ in response.heads])
+            if response.is_complete and response.revision <= self._core().ring.revision:
+                lease.until = sent_at + self.cache.staleness
+            if self._streams.get(stream.owner) is not stream or stream.number != number:
+                return  # Dropping keys from the cache has closed the stream.
         self._poll(stream)
 
     def _header(self, stream: _OwnerStream) -> tuple[int, int, int]:
@@ -295,3 +391,8 @@ class KeyWatches:
         stream.number, stream.is_busy, stream.is_polling = 0, True, False
         self._clock.call_at(self._clock.now() + REOPEN_BACKOFF.delay(stream.failures), reopen)
         stream.failures += 1
+        stream.updates, stream.lease = 0, StreamLease()
+        stream.names = dict.fromkeys(stream.names, inf)
+        self._revalidate(
+            [name for name in stream.names if self._keys[name].leases.pop(stream.owner, None)]
+        )

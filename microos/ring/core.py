@@ -628,7 +628,7 @@ class StoreCore:
             code = ReplicaCode.WRONG_BOOT
         elif isinstance(request, WatchKeysRequest):
             code = self._watchers.update(sender, request, now)
-        elif self._watchers.poll(sender, request.stream, handle, now):
+        elif self._watchers.poll(sender, request, handle, now):
             return None
         else:
             code = ReplicaCode.REJECTED
@@ -639,7 +639,7 @@ class StoreCore:
         store, now_ms = self.replica.store, int(self.now * 1000.0)
         changed, store.changed = store.changed, {}
         self._watchers.notify(changed)
-        for handle, keys in self._watchers.take(self.now):
+        for handle, keys, updates, is_complete in self._watchers.take(self.now):
             heads: list[tuple[bytes, bytes | None]] = []
             for slot, name in keys:
                 entry = store.get(slot, name, now_ms)
@@ -648,8 +648,10 @@ class StoreCore:
                 # On an out-of-sync replica, a missing key may simply not have arrived yet.
                 elif slot in self.replica.synced:
                     heads.append((name, None))
+                else:
+                    self._watchers.defer(name, self.now)
             response = KeyChangesResponse(
-                ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads)
+                ReplicaCode.OK, self.ring.revision, self.stamp(), tuple(heads), updates, is_complete
             )
             self._responses.append((handle, response))
 

@@ -239,10 +239,14 @@ class WatchKeysRequest(RingRequest, frozen=True, array_like=True, tag=16):
     """Whether to open a new stream, replacing the sender's previous one."""
     add: Annotated[tuple[tuple[_Slot, _Name], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
     remove: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)]
+    has_near_cache: bool = False
+    """Whether the sender uses a near cache, which must leave room for other nodes' watches."""
 
 
 class PollKeysRequest(RingRequest, frozen=True, array_like=True, tag=17, gc=False):
     stream: _U64
+    wait_ms: _U64 = 5000
+    """Milliseconds after which the poll returns even if nothing has changed."""
 
 
 SingleKeyRequest = KeyReadRequest | KeyWriteRequest | PaxosPrepare | PaxosAccept
@@ -373,6 +377,10 @@ class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
         tuple[tuple[_Name, _Head | None], ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)
     ] = ()
     """The header of each changed entry, or None if the owner has no entry for that name."""
+    updates: _U64 = 0
+    """The number of `WatchKeysRequest`s that the stream had processed when the poll returned."""
+    is_complete: bool = False
+    """Whether the stream is still open and has now reported every change."""
 
 
 AnyRingResponse = (

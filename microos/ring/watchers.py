@@ -12,17 +12,22 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator
+from math import inf
+from typing import NamedTuple
 
 from microos._base import limits
 from microos._base.deadlines import DeadlineQueue
 from microos._base.types import NodeId
-from microos.ring.messages import ReplicaCode, WatchKeysRequest
+from microos.ring.messages import PollKeysRequest, ReplicaCode, WatchKeysRequest
 
 POLL_SECONDS = 5.0
-"""Seconds after which a poll returns even if nothing has changed."""
+"""The maximum number of seconds that a poll waits for a change."""
 
 EXPIRY_SECONDS = 30.0
 """Seconds without a poll after which a change stream expires."""
+
+DEFER_SECONDS = 1.0
+"""Seconds after which a key that an out-of-sync replica couldn't report is tried again."""
 
 
 class KeyChangeStream:
@@ -31,6 +36,8 @@ class KeyChangeStream:
     def __init__(self, node_id: NodeId, number: int) -> None:
         self.node_id = node_id
         self.number = number
+        self.updates = 0
+        """The number of `WatchKeysRequest`s that have been processed."""
         self.slots: dict[bytes, int] = {}
         """The slot of each watched name."""
         self.changed: OrderedDict[bytes, None] = OrderedDict()
@@ -41,6 +48,15 @@ class KeyChangeStream:
         """When the pending poll times out or, if there is none, when the stream expires."""
 
 
+class CompletedPoll(NamedTuple):
+    """A poll's response handle and changed (slot, name) pairs. See `KeyChangesResponse`."""
+
+    handle: int
+    keys: list[tuple[int, bytes]]
+    updates: int
+    is_complete: bool
+
+
 class ChangeStreamTable:
     """Manages the change streams of all nodes that watch keys on this owner."""
 
@@ -49,6 +65,8 @@ class ChangeStreamTable:
         self._by_name: dict[bytes, dict[KeyChangeStream, None]] = {}
         self._count = 0
         self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
+        self._deferred: dict[bytes, None] = {}
+        self._deferred_until = inf
         self.ready: dict[KeyChangeStream, None] = {}
         """Streams whose pending poll is ready for a response. Callers must not modify this."""
 
@@ -68,7 +86,11 @@ class ChangeStreamTable:
         if stream is None or stream.number != request.stream:
             return ReplicaCode.REJECTED
         self._remove(stream, request.remove)
-        if self._count + len(request.add) > limits.KV_WATCHERS_MAX:
+        stream.updates += 1
+        limit = (
+            limits.KV_NEAR_CACHE_WATCHERS_MAX if request.has_near_cache else limits.KV_WATCHERS_MAX
+        )
+        if request.add and self._count + len(request.add) > limit:
             return ReplicaCode.FULL
         for slot, name in request.add:
             self._count += name not in stream.slots
@@ -77,13 +99,13 @@ class ChangeStreamTable:
             self._mark_changed(stream, name)
         return ReplicaCode.OK
 
-    def poll(self, node_id: NodeId, number: int, handle: int, now: float) -> bool:
+    def poll(self, node_id: NodeId, request: PollKeysRequest, handle: int, now: float) -> bool:
         """Register a long poll. Return False if the stream is unknown or already being polled."""
         stream = self._streams.get(node_id)
-        if stream is None or stream.number != number or stream.poll is not None:
+        if stream is None or stream.number != request.stream or stream.poll is not None:
             return False
         stream.poll = handle
-        self._set_timer(stream, now + POLL_SECONDS)
+        self._set_timer(stream, now + min(request.wait_ms / 1000.0, POLL_SECONDS))
         if stream.changed:
             self.ready[stream] = None
         return True
@@ -94,20 +116,30 @@ class ChangeStreamTable:
             for stream in self._by_name.get(name, ()):
                 self._mark_changed(stream, name)
 
-    def take(self, now: float) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
-        """Complete the ready polls, yielding each one's handle and changed (slot, name) pairs."""
+    def defer(self, name: bytes, now: float) -> None:
+        """Report a key again later, because its state isn't known yet."""
+        self._deferred[name] = None
+        self._deferred_until = min(self._deferred_until, now + DEFER_SECONDS)
+
+    def take(self, now: float) -> Iterator[CompletedPoll]:
+        """Complete the polls that are ready."""
         ready, self.ready = self.ready, {}
         for stream in ready:
             handle, stream.poll = stream.poll, None
             assert handle is not None
             count = min(len(stream.changed), limits.KV_WATCH_BATCH)
             names = [stream.changed.popitem(last=False)[0] for _ in range(count)]
-            if self._streams.get(stream.node_id) is stream:
+            is_open = self._streams.get(stream.node_id) is stream
+            if is_open:
                 self._set_timer(stream, now + EXPIRY_SECONDS)
-            yield handle, [(stream.slots[name], name) for name in names]
+            keys = [(stream.slots[name], name) for name in names]
+            yield CompletedPoll(handle, keys, stream.updates, is_open and not stream.changed)
 
     def wake(self, now: float) -> None:
         """Complete the polls that have timed out, and close the streams that have expired."""
+        if now >= self._deferred_until:
+            self.notify(self._deferred)
+            self._deferred, self._deferred_until = {}, inf
         for stream in self._timers.due(now):
             if stream.poll is None:
                 self._close(stream)
@@ -117,7 +149,7 @@ class ChangeStreamTable:
     @property
     def deadline(self) -> float:
         """When `wake` is next due."""
-        return self._timers.deadline
+        return min(self._timers.deadline, self._deferred_until)
 
     def _mark_changed(self, stream: KeyChangeStream, name: bytes) -> None:
         stream.changed[name] = None

@@ -882,6 +882,21 @@ def features(number: int) -> Outcome:
     return _nodes(config, plan)
 
 
+def near_cached(number: int) -> Outcome:
+    """Isolate one node and pause another, while the others overwrite keys that they have cached."""
+    config, chance = draw(number, 3, 14, "node")[0], random.Random(number)
+    config = _without_random_faults(config, timeout=0.5)
+    config.events, config.has_features, config.logins_ns, config.ttl = None, False, 0, 2.0
+    while config.store is None:
+        config.store = swarms._store(chance)
+    config.store = msgspec.structs.replace(config.store, keys=1, think_ns=0, call_ns=0)
+    plan = [
+        Fault(4 * SECOND, "isolate", {"node": 1, "for_ns": 2 * SECOND}),
+        Fault(7 * SECOND, "pause", {"node": 2, "for_ns": 2 * SECOND}),
+    ]
+    return _nodes(config, plan)
+
+
 def deployed(number: int) -> Outcome:
     """Restart each node in turn while threads run slow leader tasks and event handlers."""
     config, _ = draw(number, 3, 22, "node")

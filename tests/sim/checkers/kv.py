@@ -260,6 +260,33 @@ class KvChecker:
             for other in self._operations[key]
         )
 
+    def missed_write(
+        self, read: KvOperation, acknowledged_by_ns: int, process: str = ""
+    ) -> KvOperation | None:
+        """Return a quorum write that a read which isn't in the history should have reflected.
+
+        Args:
+            acknowledged_by_ns: Consider only the writes that were acknowledged before this time.
+            process: If given, consider only the writes of this node and boot.
+        """
+        for write in reversed(self._operations[read.key]):
+            if (
+                write.kind == "get"
+                or write.outcome != "ok"
+                or write.one
+                or (write.ended_ns or 0) >= acknowledged_by_ns
+                or (process and write.client.rpartition(".")[0] != process)
+                or not self._is_checked(write)
+            ):
+                continue
+            if read.found is None:
+                is_missed = not self._may_be_removed(read.key, write.version, self._sim.now)
+            else:  # A write without a result has an unknown version.
+                source = self.history[read.found]
+                is_missed = not source.one and 0 < source.version < write.version
+            return write if is_missed else None
+        return None
+
     def _known(self, operation: KvOperation) -> Known | None:
         """Return the highest version that was acknowledged before the operation began."""
         count = bisect_left(self._ends[operation.key], operation.begun_ns)

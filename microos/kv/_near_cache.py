@@ -1,0 +1,355 @@
+"""The near cache: recently read entries, served from process memory without I/O.
+
+    any thread      get ─▶ hit            miss ─▶ reserve ─▶ quorum read ─▶ fill
+                            ▲ leases                                         │ new key
+    node's thread   revalidate ◀─ headers ─ change streams (`_watches.py`) ◀─┘
+
+A hit is a quorum read whose responses arrived ahead of time. An owner *vouches* for a cached entry
+if the header that it last reported is that entry's, and for as long as its stream's lease lasts. An
+entry is served only while a quorum of its owners vouch for it. An acknowledged write has reached at
+least one of them, which then either reports the write or lets its lease run out.
+
+Invariants:
+
+- Validity depends only on the entry and the reported headers, not on the order in which they
+  arrived, so a notification can safely overtake the read that fills the cache.
+- Leases are checked at each hit, on the reader's clock. A partition, a suspended process or a
+  stalled node thread therefore causes misses, without any timer having to fire.
+- A local write removes the key's record when it ends, whatever its outcome. A read fills the cache
+  only if the record that it reserved is still there, so a process reads its own writes.
+- Nothing is served from a migrating slot, and an owner whose ring is newer than this node's renews
+  no lease. A migration can't complete before every quorum of the old owners includes one that knows
+  of it (`ring/slot_transfer.py`).
+
+Source: Gray and Cheriton, "Leases: An Efficient Fault-Tolerant Mechanism for Distributed File Cache
+Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so staleness is only bounded.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from math import inf
+from typing import Any, TypeVar
+
+from microos._base import limits
+from microos._base.handle import in_caller
+from microos._cluster.kernel import Kernel
+from microos._telemetry.metric import Counter, Gauge
+from microos.kv._bucket import BucketOptions, ConsistencyLevel, K, _encode_key, values_of
+from microos.kv._ring_bucket import RingBucket
+from microos.kv._watches import KeyWatches, StreamLease
+from microos.ring.entry import HEADER_SIZE, expiry_of, is_newer, is_tombstone, value_of
+from microos.ring.quorum import quorum_size
+from microos.ring.ring import slot_of
+
+T = TypeVar("T")
+
+RECORD_OVERHEAD = 1536
+"""The measured bytes that a cached key and its watch use, in addition to the name and value."""
+
+
+class NearRecord:
+    """A cached entry or, until `fill` replaces it, a reservation for one."""
+
+    __slots__ = ("expires", "head", "leases", "quorum", "size", "slot", "value")
+
+    def __init__(self, slot: int, name: bytes) -> None:
+        self.slot = slot
+        self.head: bytes | None = None
+        """The entry's header, or None if the key has no entry."""
+        self.value: bytes | None = None
+        """The encoded value, or None if the key is absent."""
+        self.expires = -inf
+        """When the value's TTL ends, according to `Clock.timer`, or -inf for a reservation."""
+        self.leases: tuple[StreamLease, ...] = ()
+        """The leases of the owners that vouch for the entry, or none if they aren't a quorum."""
+        self.quorum = 1
+        self.size = RECORD_OVERHEAD + len(name)
+
+    def is_superseded_by(self, head: bytes | None) -> bool:
+        return head is not None and is_newer(head, self.head)
+
+    def matches(self, head: bytes | None) -> bool:
+        if head is None or self.head is None:
+            return head is None and self.value is None  # The tombstone may have been purged.
+        return not (is_newer(head, self.head) or is_newer(self.head, head))
+
+
+class NearCache:
+    """The near cache that all buckets of one node share. Thread-safe unless noted otherwise.
+
+    Args:
+        run_in_node: Runs a function in the node's thread, without waiting for it.
+    """
+
+    def __init__(
+        self, kernel: Kernel, watches: KeyWatches, run_in_node: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self._kernel = kernel
+        self._watches = watches
+        self._run_in_node = run_in_node
+        self.timer = kernel.runtime.clock.timer
+        self.staleness = kernel.settings.kv.near_cache_staleness
+        self._size_max = kernel.settings.kv.near_cache_memory
+        self._lock = threading.RLock()  # Reentrant, because a signal handler may read a key.
+        self._records: OrderedDict[bytes, NearRecord] = OrderedDict()
+        """The records by storage name, least recently used first."""
+        self._size = 0
+        self._changed: dict[bytes, None] = {}
+        """The names whose watches the node's thread has yet to start, stop or consult."""
+        self._is_update_pending = False
+        self._watched: set[bytes] = set()
+        self._ring = kernel.ring.current()[0]
+
+        def metric(kind: Any, name: str, help: str, *labels: str) -> Any:
+            registry = kernel.telemetry.metrics
+            return kind(f"microos_kv_near_cache_{name}", help, labels, registry=registry)
+
+        self.hits = metric(Counter, "hits", "Reads served from the near cache.", "bucket")
+        self.misses = metric(Counter, "misses", "Reads that missed the near cache.", "bucket")
+        self._dropped = metric(Counter, "drops", "Entries dropped from the near cache.", "reason")
+        self.declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
+        self._entries = metric(Gauge, "entries", "Keys in the near cache.")
+        self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")
+        run_in_node(self._attach)
+
+    def get(self, name: bytes) -> NearRecord | None:
+        """Return a key's record if it may be served."""
+        with self._lock:
+            record = self._records.get(name)
+            if record is None:
+                return None
+            now, missing = self.timer(), record.quorum
+            for lease in record.leases:
+                if now < lease.until:
+                    missing -= 1
+            if missing > 0 or now >= record.expires:
+                return None
+            self._records.move_to_end(name)
+            return record
+
+    def reserve(self, slot: int, name: bytes) -> NearRecord:
+        """Return the token for `fill`. Call this before the read starts."""
+        with self._lock:
+            record = self._records.get(name)
+            if record is None:
+                self._insert(name, record := NearRecord(slot, name))
+            return record
+
+    def fill(self, name: bytes, token: NearRecord, entry: bytes | None, started: float) -> None:
+        """Cache the result of a quorum read that began at `started`, according to `timer`."""
+        record = NearRecord(token.slot, name)
+        record.expires = inf
+        if entry is not None:
+            record.head = entry[:HEADER_SIZE]
+            if not is_tombstone(entry):
+                record.value = value_of(entry)
+                record.size += len(record.value)
+                if ttl_ms := expiry_of(entry):
+                    # The remaining TTL was rounded to milliseconds on its way here.
+                    record.expires = started + (ttl_ms - 1) / 1000.0
+        with self._lock:
+            is_cached = started < token.expires and token.matches(record.head)
+            if self._records.get(name) is token and not is_cached:
+                self._remove(name)
+                if record.size <= self._size_max:
+                    self._insert(name, record)
+        self._schedule_update()
+
+    def invalidate(self, names: Iterable[bytes], reason: str = "invalidated") -> None:
+        """Drop these keys, and prevent reads that are in flight from caching them."""
+        with self._lock:
+            for name in names:
+                if name in self._records:
+                    self._remove(name, reason)
+        self._schedule_update()
+
+    def clear(self, prefix: bytes = b"") -> None:
+        """Invalidate every key whose storage name starts with `prefix`."""
+        with self._lock:
+            names = [name for name in self._records if name.startswith(prefix)]
+        self.invalidate(names)
+
+    def _insert(self, name: bytes, record: NearRecord) -> None:
+        self._records[name] = record
+        self._size += record.size
+        while self._size > self._size_max or len(self._records) > limits.KV_NEAR_CACHE_KEYS:
+            self._remove(next(iter(self._records)), "evicted")
+        if record.expires > -inf:
+            self._changed[name] = None
+
+    def _remove(self, name: bytes, reason: str = "") -> None:
+        record = self._records.pop(name)
+        self._size -= record.size
+        if name in self._watched:
+            self._changed[name] = None
+        else:
+            self._changed.pop(name, None)
+        if reason and record.expires > -inf:
+            self._dropped.labels(reason).inc()
+
+    def _schedule_update(self) -> None:
+        if self._changed and not self._is_update_pending:
+            self._is_update_pending = True
+            self._run_in_node(self._update_watches)
+
+    # Called in the node's thread.
+
+    def _attach(self) -> None:
+        self._watches.cache = self
+        self._kernel.ring.on_change(self._on_ring_change)
+        self._kernel.machines.on_cluster_replaced(self.clear)
+
+    def _update_watches(self) -> None:
+        """Watch the keys that have been cached, and release those that have been dropped."""
+        with self._lock:
+            self._is_update_pending = False
+            changed, self._changed = self._changed, {}
+            for name in changed:
+                record = self._records.get(name)
+                if record is not None and name not in self._watched:
+                    self._watched.add(name)
+                    self._watches.acquire(record.slot, name)
+                elif record is None and name in self._watched:
+                    self._watched.remove(name)
+                    self._watches.release(name)
+            self._entries.set(len(self._records))
+            self._bytes.set(self._size)
+        self._watches.flush()
+        self.revalidate(changed)
+
+    def revalidate(self, names: Iterable[bytes]) -> None:
+        """Determine which owners vouch for these keys, after their reports have changed."""
+        replica_sets = self._kernel.ring.current()[0].replica_sets
+        with self._lock:
+            for name in names:
+                record = self._records.get(name)
+                if record is None or record.expires == -inf or name not in self._watched:
+                    continue
+                key, owners = self._watches.key(name), replica_sets[record.slot]
+                leases = [
+                    lease for owner, lease in key.leases.items() if record.matches(key.heads[owner])
+                ]
+                if any(map(record.is_superseded_by, key.heads.values())):
+                    self._remove(name, "invalidated")
+                elif len(owners) == 1 and len(leases) >= quorum_size(len(owners[0])):
+                    record.leases, record.quorum = tuple(leases), quorum_size(len(owners[0]))
+                elif record.leases:
+                    self._remove(name, "unconfirmed")
+        self._schedule_update()
+
+    def _on_ring_change(self) -> None:
+        before, self._ring = self._ring.positions, self._kernel.ring.current()[0]
+        after = self._ring.positions
+        with self._lock:
+            moved = [name for name, r in self._records.items() if before[r.slot] != after[r.slot]]
+        self.invalidate(moved, "unconfirmed")
+
+
+class NearCachedBucket(RingBucket[T]):
+    """An in-memory bucket that serves `get`, `get_many` and `exists` from the near cache."""
+
+    def __init__(self, options: BucketOptions, *arguments: Any, evict: bool) -> None:
+        super().__init__(options, *arguments, evict=evict)
+        assert self._near.cache is not None
+        self._cache = self._near.cache
+        self._count_hit = self._cache.hits.labels(self.name).inc
+        self._count_miss = self._cache.misses.labels(self.name).inc
+
+    def _find(
+        self, key: str | bytes, consistency: ConsistencyLevel | None, timeout: float | None
+    ) -> NearRecord | None:
+        """Return the key's record on a hit. An explicit consistency level bypasses the cache."""
+        if consistency is not None:
+            return None
+        if timeout is not None:
+            self._resolve_timeout(timeout)
+        record = self._cache.get(self._prefix + _encode_key(key))
+        if record is None:
+            self._count_miss()
+        else:
+            self._check("kv.read")
+            self._count_hit()
+        return record
+
+    def _get_cached(self, key: bytes) -> T | None:
+        """Return the cached value, or None if there is none. Thread-safe."""
+        record = self._find(key, None, None)
+        if record is None or record.value is None:
+            return None
+        return self._decode_value(key, record.value)
+
+    @in_caller
+    async def get(
+        self,
+        key: str | bytes,
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Like `Bucket.get`, but use the near cache unless `consistency` is given."""
+        record = self._find(key, consistency, timeout)
+        if record is None:
+            return await super().get(key, consistency=consistency, timeout=timeout)
+        return None if record.value is None else self._decode_value(key, record.value)
+
+    @in_caller
+    async def exists(
+        self,
+        key: str | bytes,
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Like `Bucket.exists`, but use the near cache unless `consistency` is given."""
+        record = self._find(key, consistency, timeout)
+        if record is None:
+            return await super().exists(key, consistency=consistency, timeout=timeout)
+        return record.value is not None
+
+    @in_caller
+    async def get_many(
+        self,
+        keys: Collection[K],
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> dict[K, T]:
+        """Like `Bucket.get_many`, but use the near cache unless `consistency` is given."""
+        if isinstance(keys, str | bytes) or not keys:
+            return await super().get_many(keys, consistency=consistency, timeout=timeout)
+        records = {key: self._find(key, consistency, timeout) for key in keys}
+        found: dict[K, T] = {}
+        if missed := [key for key, record in records.items() if record is None]:
+            found = await super().get_many(missed, consistency=consistency, timeout=timeout)
+        for key, record in records.items():
+            if record is not None and record.value is not None:
+                found[key] = self._decode_value(key, record.value)
+        return {key: found[key] for key in records if key in found}
+
+    # A read from a single replica never fills the cache, because it may miss a local write.
+
+    async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
+        if consistency_one:
+            return await super()._read(key, consistency_one, wait)
+        token, started = self._reserve(key), self._cache.timer()
+        entry = await super()._read(key, consistency_one, wait)
+        self._cache.fill(self._prefix + key, token, entry, started)
+        return entry
+
+    async def _read_values(
+        self, names: Mapping[K, bytes], consistency_one: bool, wait: float
+    ) -> list[tuple[K, bytes]]:
+        if consistency_one:
+            return await super()._read_values(names, consistency_one, wait)
+        keys = list(names.values())
+        tokens, started = [self._reserve(key) for key in keys], self._cache.timer()
+        entries = await self._read_all(keys, consistency_one, wait)
+        for key, token, entry in zip(keys, tokens, entries, strict=True):
+            self._cache.fill(self._prefix + key, token, entry, started)
+        return values_of(names, entries)
+
+    def _reserve(self, key: bytes) -> NearRecord:
+        return self._cache.reserve(slot_of(self._seed, key), self._prefix + key)
