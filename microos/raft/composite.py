@@ -32,7 +32,7 @@ from microos.raft.entry import (
     decode_command,
     decode_configuration,
 )
-from microos.raft.machine import StateMachine, rejected
+from microos.raft.machine import SessionEvent, StateMachine, rejected
 from microos.raft.sessions import (
     CheckpointSession,
     CloseSession,
@@ -68,6 +68,14 @@ class ApplyResult(msgspec.Struct, frozen=True):
     """The encoded result or `CommandRejected`, or None if the entry isn't a command."""
     events: tuple[tuple[int, object], ...] = ()
     """(state machine number, event) pairs, in the order the events occurred."""
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the events show that only the submitter is waiting for this entry."""
+        for _, event in self.events:
+            if not isinstance(event, SessionEvent) or event.session != self.session:
+                return False
+        return bool(self.events)
 
 
 class MachineRestored(msgspec.Struct, frozen=True):

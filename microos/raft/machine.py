@@ -40,6 +40,17 @@ def rejected(error: str, reason: str, message: str) -> bytes:
     return encode(CommandRejected(error, reason, message))
 
 
+class SessionEvent:
+    """A mixin for events that only the node that owns `session` is waiting for.
+
+    If the same session submitted the command, other nodes may apply it a few milliseconds later.
+    """
+
+    __slots__ = ()
+
+    session: SessionId
+
+
 class CommandOutcome(msgspec.Struct, frozen=True):
     """The result of a command and the events it emitted."""
 

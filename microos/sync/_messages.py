@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId
+from microos.raft.machine import SessionEvent
 
 # Commands.
 
@@ -87,7 +88,7 @@ Result = LockAcquired | LockQueued | LockBusy | LockReleased | AcquireCancelled
 # Events.
 
 
-class _LockEvent(msgspec.Struct, frozen=True):
+class _LockEvent(msgspec.Struct, SessionEvent, frozen=True):
     namespace: str
     name: str
     session: SessionId

@@ -14,7 +14,8 @@ turn form one batch of entries, which requires only one message per follower and
 
 The commit index is piggybacked on the next batch of entries, because many callers submit another
 command as soon as the previous one completes. The index is sent in a separate message (`announce`)
-only if no further entries follow.
+only if no further entries follow. If only its submitter is waiting for an entry, as with an
+uncontended lock, the other followers learn of the commit up to `ANNOUNCE_DELAY` seconds later.
 
 Two tasks call `turn` and `write_queued`. The simulator's `cores` layer calls them from its event
 heap instead (`tests/sim/member.py`), and overrides only the methods under "Scheduling".
@@ -23,6 +24,7 @@ heap instead (`tests/sim/member.py`), and overrides only the methods under "Sche
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 
 import msgspec
 import trio
@@ -73,6 +75,9 @@ CALLER_STEPS = 3
 
 A caller that acquires a lock and immediately releases it needs three iterations.
 """
+
+ANNOUNCE_DELAY = 0.01
+"""Seconds for which a commit index that a follower isn't waiting for can await the next entries."""
 
 
 class SnapshotRestoreFailed(msgspec.Struct, frozen=True):
@@ -126,6 +131,9 @@ class RaftDriver:
         """The most recently sent message, and its frame."""
         self._announcements: dict[NodeId, AppendRequest] = {}
         """For each follower, a deferred empty `AppendRequest` that carries the commit index."""
+        self._delayed: dict[NodeId, AppendRequest] = {}
+        """Like `_announcements`, but deferred until `_delayed_until`."""
+        self._delayed_until = inf
         self._has_woken_callers = False
         """Whether local callers have just received results and may submit follow-up commands."""
         self._arrived: dict[SnapshotMark, tuple[bytes, ...]] = {}
@@ -292,32 +300,52 @@ class RaftDriver:
         self.raft.wake(now)
         self._perform(self.raft.take())
         self._arrived.clear()
+        if now >= self._delayed_until:
+            self._announcements |= self._delayed
+            self._delayed, self._delayed_until = {}, inf
 
     @property
     def deadline(self) -> float:
         """The time of the next scheduled turn, on the node's clock. Input can trigger it sooner."""
-        return self.requests.next_retry(self.raft.deadline)
+        return self.requests.next_retry(min(self.raft.deadline, self._delayed_until))
 
     def _perform(self, effects: RaftEffects) -> None:
         if effects.persist is not None:
             self._persist(effects.persist)
+        announcements = {}
         for node_id, message in effects.messages:
             if isinstance(message, AppendRequest):
+                self._delayed.pop(node_id, None)
                 # Replication probes carry no commit index and must not be deferred, because the
                 # leader is waiting for the response.
                 if effects.committed and message.commit and not message.entries:
-                    self._announcements[node_id] = message
+                    announcements[node_id] = message
                     continue
                 self._announcements.pop(node_id, None)
             self._dispatch(node_id, message)
         if effects.committed:
-            self._apply(effects.committed)
+            is_private = self._apply(effects.committed)
+            for node_id, message in announcements.items():
+                self._defer(node_id, message, is_private)
         self.requests.complete_reads(effects)
         for diagnostic in effects.diagnostics:
             if isinstance(diagnostic, LeaderChanged | BecameLeader):
                 self.requests.retry_now()
                 self._report_progress()
             self._on_diagnostic(diagnostic)
+
+    def _defer(self, node_id: NodeId, announcement: AppendRequest, is_private: bool) -> None:
+        now = self._clock.now()
+        if (
+            not is_private
+            or announcement.commit > self._machines.applied  # It also covers unknown entries.
+            or node_id in self._announcements
+            or self.inbox.has_proposed(node_id, since=now - self.raft.election_timeout)
+        ):
+            self._announcements[node_id] = announcement
+        else:
+            self._delayed[node_id] = announcement
+            self._delayed_until = min(self._delayed_until, now + ANNOUNCE_DELAY)
 
     def _persist(self, persist: PersistBatch) -> None:
         if persist.snapshot is not None:
@@ -345,9 +373,12 @@ class RaftDriver:
         ok = await self._send_snapshot(node_id, message)
         self.inbox.post(SnapshotSent(node_id, ok))
 
-    def _apply(self, entries: Sequence[RaftEntry]) -> None:
+    def _apply(self, entries: Sequence[RaftEntry]) -> bool:
+        """Apply committed entries, and return whether only their submitters are waiting."""
+        is_private = True
         for entry in entries:
             done = self._machines.apply(entry)
+            is_private = is_private and done.is_private
             self.storage.bytes_since_mark += entry_size(entry)
             pending = self.requests.commands.get((done.session, done.sequence))
             if pending is not None and done.result is not None:
@@ -358,10 +389,11 @@ class RaftDriver:
                 self._on_event(machine, event)
             if self._machines.cluster_version > CLUSTER_VERSION:
                 self._check_cluster_version()
-                return
+                return False
         self.inbox.deliver(EntriesApplied(entries[-1].index))
         self._report_progress()
         self.storage.snapshot_if_due()
+        return is_private
 
     def _check_cluster_version(self) -> None:
         """Stop this member if the cluster version is higher than this release supports."""

@@ -14,7 +14,10 @@ FEED = "microos.feed"
 """The endpoint that responds to a `FeedRequest` with a stream of `FeedResponse` messages."""
 
 COMMIT = "microos.commit"
-"""The endpoint that commits a client's command and returns a `CommitResponse`."""
+"""The endpoint that commits a `CommitRequest` and returns a `CommitResponse`."""
+
+VACANCY = "microos.vacancy"
+"""The endpoint that returns whether the member is the leader and has room for a busy client."""
 
 BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
@@ -69,15 +72,28 @@ class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     entries: tuple[RaftEntry, ...]
 
 
+class CommitRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A command from a client or observer."""
+
+    command: bytes
+    """The encoded `LogCommand`."""
+    applied: _Position = Index(0)
+    """The client's applied index, if it wants the next entries piggybacked on the response."""
+
+
 class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     """The response from `COMMIT`."""
 
     index: Index
     """The log index that the client must apply before the command's effects are visible to it."""
     result: bytes
+    entries: tuple[RaftEntry, ...] = ()
+    """The entries that follow `CommitRequest.applied`. The stream may repeat them."""
 
 
 FeedResponse = FeedSnapshotChunk | FeedEntries
+decode_commit_request: Decoder[CommitRequest] = Decoder(CommitRequest)
 decode_commit_response: Decoder[CommitResponse] = Decoder(CommitResponse)
 decode_feed_request: Decoder[FeedRequest] = Decoder(FeedRequest)
 decode_index: Decoder[Index] = Decoder(_Position)
+decode_vacancy: Decoder[bool] = Decoder(bool)

@@ -191,9 +191,9 @@ class MemberGroup:
         finally:
             self._reads.release()
 
-    async def submit_for_another(self, call: IncomingCall) -> bytes:
-        """Commit a command that another node has forwarded."""
-        command = self._guard.decode_forwarded(call.body, call.caller)
+    async def submit_for_another(self, data: bytes, call: IncomingCall) -> bytes:
+        """Commit an encoded command that another node has forwarded."""
+        command = self._guard.decode_forwarded(data, call.caller)
         return await self._requests.submit(command, call.deadline)
 
     def members_changed(self) -> None:

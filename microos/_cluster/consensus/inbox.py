@@ -43,6 +43,7 @@ class RaftInbox:
         self._queue: deque[tuple[Event, NodeId]] = deque()
         self._drops = 0
         self._heard: dict[NodeId, float] = {}
+        self._proposed: dict[NodeId, float] = {}
 
     def receive(self, body: bytes, sender: NodeId) -> None:
         """Handle a frame from the Raft channel, ignoring it if it belongs to another cluster epoch.
@@ -55,12 +56,14 @@ class RaftInbox:
         if epoch != self._machines.epoch:
             return
         message = decode_message(data)
-        if isinstance(message, ProposeRequest):
-            message = self._guard.filter_proposal(message, sender)
         if sender not in self._heard:
             group = self._machines.configuration.members()
             self._heard = {node_id: at for node_id, at in self._heard.items() if node_id in group}
-        self._heard[sender] = self._clock.now()
+            self._proposed = {n: at for n, at in self._proposed.items() if n in group}
+        now = self._heard[sender] = self._clock.now()
+        if isinstance(message, ProposeRequest):
+            message = self._guard.filter_proposal(message, sender)
+            self._proposed[sender] = now
         if isinstance(message, InstallSnapshot):
             return  # `RaftDriver` enqueues this message once the snapshot transfer is complete.
         if isinstance(message, HeartbeatResponse | AppendResponse):
@@ -94,6 +97,10 @@ class RaftInbox:
     def last_contact(self, node_id: NodeId) -> float | None:
         """Return when a member's last Raft message arrived, on this node's clock."""
         return self._heard.get(node_id)
+
+    def has_proposed(self, node_id: NodeId, since: float) -> bool:
+        """Return whether a member has forwarded a command after `since`, on this node's clock."""
+        return self._proposed.get(node_id, since) > since
 
     def statistics(self) -> QueueStatistics:
         size = len(self._queue)

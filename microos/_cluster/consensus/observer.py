@@ -8,6 +8,9 @@ reads config, locks and the ring locally like any other node. The client follows
 time, which streams state to the client and accepts its commands. If that member stops, lags or
 loses its leader, the client fails over to another member and resumes from the last applied entry.
 
+Clients choose their member at random, which spreads the streams. A client that commits many
+commands moves to the leader if the leader has room, because that saves two messages per command.
+
 An idle stream is indistinguishable from a broken link. The client therefore probes the member every
 `PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
 hasn't applied that index within `MEMBER_TIMEOUT`, it reports its state as stale and fails over, so
@@ -19,12 +22,15 @@ snapshot from a member and initializes its own log from that snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from contextvars import copy_context
 from math import inf
 
 import trio
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
@@ -39,12 +45,15 @@ from microos._cluster.consensus.feed import (
     MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
+    VACANCY,
+    CommitRequest,
     FeedEntries,
     FeedRequest,
     FeedResponse,
     FeedSnapshotChunk,
     decode_commit_response,
     decode_index,
+    decode_vacancy,
 )
 from microos._cluster.consensus.group import RaftStatus
 from microos._cluster.consensus.parts import GroupParts
@@ -60,7 +69,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.raft.composite import CompositeMachine
-from microos.raft.entry import LogCommand
+from microos.raft.entry import LogCommand, RaftEntry
 from microos.raft.sessions import CLUSTER_VERSION
 
 RETRY_DELAY = 0.1
@@ -74,6 +83,12 @@ STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
 
 FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
+
+BUSY_COMMANDS = 50
+"""A client that submits this many commands between two probes tries to move to the leader."""
+
+VACANCY_TIMEOUT = 0.5
+"""Seconds that a busy client waits for the leader's consent. This must not delay the next probe."""
 
 CLUSTER_TIMEOUT = 10.0
 """Seconds without a usable member after which a client also accepts members of other clusters."""
@@ -111,8 +126,7 @@ class ClientGroup:
         self._chooser = MemberChooser(
             self._clock, parts.local.runtime.random("client"), FAILED_MEMBER_BACKOFF
         )
-        self._settings = parts.local.settings
-        self._node = parts.local.node_id
+        self._local = parts.local
         self._calls = parts.transport.calls
         self._members = parts.members
         self._registry = registry = parts.machines
@@ -134,6 +148,15 @@ class ClientGroup:
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
+        self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
+        """Applies entries that the current stream's member sent with a response."""
+        self._next_member: NodeId | None = None
+        """The leader, once it has agreed to take over the stream."""
+        self._move_after = -inf
+        self._probed_at = -inf
+        """When the most recent probe started."""
+        self._commands = 0
+        """The number of commands submitted since the last probe."""
         self.requests = CancelScopes()
         """The cancel scopes of in-flight requests, which are cancelled on failover."""
         self._needs_snapshot = True
@@ -166,7 +189,15 @@ class ClientGroup:
                     await self._members_changed.wait()
                     continue
                 try:
+                    # Probe the member first. The stream itself has no timeout, because its first
+                    # message can be very large.
+                    self._probed_at, self._next_member = self._clock.now(), None
+                    await self._calls.attempt(member, PROBE, b"", self._probed_at + MEMBER_TIMEOUT)
                     await self._follow(member)
+                    # `source` stays set during a move, so that commands aren't held up.
+                    while self._next_member is not None:
+                        member, self._next_member = self._next_member, None
+                        await self._follow(member)
                 except MicroosError as error:
                     self.problem = f"{self._members.gossip.name_of(member)}: {error}"
                     if isinstance(error, RemoteProtocolError):
@@ -192,7 +223,7 @@ class ClientGroup:
         """Whether this observer has been added to the group, and should now create a log."""
         members = self.machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
-        return may_begin and not self._needs_snapshot and self._node in members
+        return may_begin and not self._needs_snapshot and self._local.node_id in members
 
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
@@ -205,12 +236,12 @@ class ClientGroup:
         Raises:
             MicroosError: If the feed fails.
         """
-        # Probe the member first. The stream itself has no timeout, because its first message can be
-        # very large.
-        started = self._clock.now()
-        await self._calls.attempt(member, PROBE, b"", started + MEMBER_TIMEOUT)
         feed = ItemReceiver[FeedResponse](
-            FEED, FeedResponse, clock=self._clock, idle=self._settings.rpc.idle, at_caller=True
+            FEED,
+            FeedResponse,
+            clock=self._clock,
+            idle=self._local.settings.rpc.idle,
+            at_caller=True,
         )
 
         follow = encode(
@@ -231,10 +262,20 @@ class ClientGroup:
                 error = caught
             feed.end(error)
 
+        context = copy_context()  # Event handlers must not inherit a caller's span or account.
+
+        def piggyback(entries: Sequence[RaftEntry]) -> None:
+            if not (nursery.cancel_scope.cancel_called or self._needs_snapshot):
+                try:
+                    context.run(self._apply_entries, entries)
+                except MicroosError as error:
+                    feed.end(error)
+                self._applied_moved.unpark_all()
+
         async with trio.open_nursery() as nursery:
-            self._following = nursery.cancel_scope
+            self._following, self._piggyback = nursery.cancel_scope, piggyback
             nursery.start_soon(call)
-            nursery.start_soon(self._keep_probing, member, started, feed)
+            nursery.start_soon(self._keep_probing, member, feed)
             error: MicroosError | None = None
             try:
                 await self._apply(feed, member)
@@ -244,18 +285,16 @@ class ClientGroup:
         if error is not None:
             raise error
 
-    async def _keep_probing(
-        self, member: NodeId, started: float, feed: ItemReceiver[FeedResponse]
-    ) -> None:
+    async def _keep_probing(self, member: NodeId, feed: ItemReceiver[FeedResponse]) -> None:
         """End the feed as soon as the member fails to confirm that our state is up to date."""
         while True:
             # Align with whole seconds to coalesce timer wakeups in an idle process.
-            await self._clock.sleep_until(next_second(started + PROBE_INTERVAL - 1.0))
-            started = self._clock.now()
+            await self._clock.sleep_until(next_second(self._probed_at + PROBE_INTERVAL - 1.0))
+            self._probed_at = self._clock.now()
             if self.source is None:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
-            deadline = started + MEMBER_TIMEOUT
+            deadline = self._probed_at + MEMBER_TIMEOUT
             try:
                 reply = await self._calls.attempt(member, PROBE, b"", deadline)
                 if not await self._wait_applied(decode_index(reply.body), deadline):
@@ -263,6 +302,21 @@ class ClientGroup:
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
+            commands, self._commands = self._commands, 0
+            may_move = commands >= BUSY_COMMANDS and self._probed_at >= self._move_after
+            if may_move and self.leader is not None and self.leader != member:
+                await self._move_to(self.leader)
+
+    async def _move_to(self, leader: NodeId) -> None:
+        """End the current stream in favor of the leader's, if it is reachable and has room."""
+        deadline = self._probed_at + VACANCY_TIMEOUT
+        with suppress(MicroosError):  # The current member still works, so just stay with it.
+            reply = await self._calls.attempt(leader, VACANCY, b"", deadline)
+            if decode_vacancy(reply.body):
+                self._next_member = leader
+                # Don't oscillate if the leader's stream turns out not to work.
+                self._move_after = self._clock.now() + FAILED_MEMBER_BACKOFF
+                self._following.cancel()
 
     async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId) -> None:
         chunks: list[bytes] = []
@@ -283,6 +337,13 @@ class ClientGroup:
                         return
                     if message.is_last:
                         before = self._cluster, self.machines.epoch
+                        if (
+                            not self._needs_snapshot
+                            and before == (message.cluster, message.epoch)
+                            and message.index <= self.machines.applied
+                        ):
+                            chunks, size = [], 0  # Piggybacked entries have overtaken it.
+                            continue
                         self.machines.epoch = message.epoch
                         self._needs_snapshot = True
                         self.machines.restore(chunks)
@@ -300,15 +361,11 @@ class ClientGroup:
                 case FeedEntries():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, got entries")
-                    if self.source is None:
+                    if self.source != member:
                         self.source = member
                         self.requests.cancel(keep=member)
                     self._pin_cluster()
-                    for entry in message.entries:
-                        self._check_cluster_version()
-                        self.machines.check_next(entry)
-                        for machine, event in self.machines.apply(entry).events:
-                            self._registry.dispatch(machine, event)
+                    self._apply_entries(message.entries)
                     if message.leader != (self.leader or ""):
                         self.leader = message.leader or None
                         self.sessions.notify()
@@ -316,6 +373,14 @@ class ClientGroup:
                         self._applied_moved.unpark_all()
                         return
             self._applied_moved.unpark_all()
+
+    def _apply_entries(self, entries: Sequence[RaftEntry]) -> None:
+        for entry in entries:
+            if entry.index > self.machines.applied:  # The stream can repeat piggybacked entries.
+                self._check_cluster_version()
+                self.machines.check_next(entry)
+                for machine, event in self.machines.apply(entry).events:
+                    self._registry.dispatch(machine, event)
 
     def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
@@ -342,7 +407,7 @@ class ClientGroup:
 
     @property
     def election_timeout(self) -> float:
-        return self._settings.raft.election_timeout_max
+        return self._local.settings.raft.election_timeout_max
 
     def leads(self, term: Term | None = None) -> bool:
         return False
@@ -361,10 +426,14 @@ class ClientGroup:
         """
         data, is_sent = encode(command), False
         full: list[NodeId | None] = []
+        self._commands += 1
         while True:
-            member, following = self.source, self._following
+            member, following, piggyback = self.source, self._following, self._piggyback
+            # Concurrent responses would all carry the same entries, so the stream is cheaper.
+            applied = Index(0) if self._in_flight else self.machines.applied
+            body = encode(CommitRequest(data, applied))
             try:
-                committed = decode_commit_response(await self._call_member(COMMIT, data, deadline))
+                committed = decode_commit_response(await self._call_member(COMMIT, body, deadline))
                 break
             except UncertainError:
                 is_sent = True
@@ -388,6 +457,8 @@ class ClientGroup:
                     )
                 raise NoQuorumError(f"the command was not sent: {self.reason()}")
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        if committed.entries:
+            piggyback(committed.entries)
         if not await self._wait_applied(committed.index, deadline):
             raise UncertainError(
                 "the command was committed, but this node timed out waiting for the updated state"
@@ -460,7 +531,7 @@ class ClientGroup:
 
     def status(self) -> RaftStatus:
         applied = self.machines.applied
-        role = "client" if self._settings.client else "observer"
+        role = "client" if self._local.settings.client else "observer"
         return RaftStatus(role, 0, applied, applied, applied)
 
     def queues(self) -> Iterator[QueueStatistics]:

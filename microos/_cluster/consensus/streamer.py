@@ -2,6 +2,10 @@
 
 Each follower (`observer.py`) receives a snapshot, followed by every entry that this member applies.
 Followers also submit their commands and read barriers through this module.
+
+A follower that submits one command at a time receives the new entries with each response, which
+saves a stream message and its acknowledgement. The stream skips those entries once the next command
+acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from math import inf
 from weakref import ref
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.codec import encode
@@ -25,10 +30,12 @@ from microos._cluster.consensus.feed import (
     MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
+    VACANCY,
     CommitResponse,
     FeedEntries,
     FeedResponse,
     FeedSnapshotChunk,
+    decode_commit_request,
     decode_feed_request,
 )
 from microos._cluster.consensus.group import MemberGroup
@@ -57,6 +64,25 @@ behind would need a full snapshot.
 FEED_BYTES = 256 * limits.KIB
 """The size limit for the entries in one message. A single larger entry is sent by itself."""
 
+RESEND_AFTER = 0.05
+"""Seconds before the stream repeats piggybacked entries, in case their call was cancelled."""
+
+LEADER_STREAMS = 8
+"""The leader invites busy clients only while it has fewer streams than this, because each stream
+takes time away from replication.
+"""
+
+
+class _StreamProgress(msgspec.Struct):
+    """How much of the log one follower has received."""
+
+    position: Index
+    """The last index that was sent on the stream or acknowledged by a command."""
+    piggybacked: Index = Index(0)
+    """The last index that was sent with the response to a command."""
+    is_committing: bool = False
+    """Whether a command is in flight whose response can carry entries."""
+
 
 class _SharedSnapshot:
     """A snapshot of the replicated state that is shared between concurrent streams."""
@@ -78,6 +104,8 @@ class StateStreamer:
         self._log = log
         self._members_only = machines.members_only
         self._streams = CancelScopes()
+        self._progress: dict[NodeId, _StreamProgress] = {}
+        """The progress of each follower's newest stream."""
         self._scan_cache: tuple[MemberGroup | None, Index, Index, int] = None, Index(0), Index(0), 0
         """The cache for `_last_client_entry`: the group, the last index scanned, the last index
         that must be sent to clients, and the size in bytes of the entries after that index.
@@ -88,6 +116,7 @@ class StateStreamer:
         """The start time of the last successful read barrier that served a probe."""
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve(COMMIT, self._commit, while_draining=True)
+        calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(PROBE, self._probe, while_draining=True)
 
@@ -97,8 +126,28 @@ class StateStreamer:
 
     async def _commit(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
-        result = await group.submit_for_another(call)
-        return encode(CommitResponse(self._last_client_entry(group), result))
+        request = decode_commit_request(call.body)
+        stream = self._progress.get(call.caller) if request.applied else None
+        if stream is None:
+            result = await group.submit_for_another(request.command, call)
+            return encode(CommitResponse(self._last_client_entry(group), result))
+        stream.position = max(stream.position, min(request.applied, stream.piggybacked))
+        stream.is_committing = True
+        try:
+            result = await group.submit_for_another(request.command, call)
+        finally:
+            stream.is_committing = False
+        index = self._last_client_entry(group)
+        entries: tuple[RaftEntry, ...] = ()
+        first = group.consensus.raft.log.first_index
+        # Don't repeat entries that the stream is already delivering.
+        if max(stream.position, first - 1) <= request.applied < index:
+            entries = self._entries_after(group, request.applied)
+            stream.piggybacked = entries[-1].index
+        return encode(CommitResponse(index, result, entries))
+
+    async def _vacancy(self, call: IncomingCall) -> bytes:
+        return encode(self._log.leads() and len(self._streams) < LEADER_STREAMS)
 
     async def _barrier(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
@@ -130,6 +179,9 @@ class StateStreamer:
             await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
+        if position > group.machines.applied and group.leads():
+            # A follower can apply an entry while the leader is still writing it to disk.
+            await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
         if position > group.machines.applied:
             raise UnavailableError("this member's state is older than the client's")
         results = call.streams.results
@@ -140,17 +192,36 @@ class StateStreamer:
                 results.end()
                 await results.wait_arrived()
                 return b""
-            while True:
-                leader = await self._wait_leader(group)
-                for message, after in self._next(group, position, leader):
-                    await results.send(encode(message))
-                    position = after
-                while (position, leader) == (group.machines.applied, group.leader):
-                    await group.consensus.wait_progress()
-                with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
-                    while self._last_client_entry(group) <= position and leader == group.leader:
-                        await group.consensus.wait_progress()
+            stream = self._progress[call.caller] = _StreamProgress(position)
+            try:
+                while True:
+                    leader = await self._wait_leader(group)
+                    for message, after in self._next(group, stream.position, leader):
+                        await results.send(encode(message))
+                        stream.position = after
+                    await self._wait_due(group, stream, leader)
+            finally:
+                if self._progress.get(call.caller) is stream:
+                    del self._progress[call.caller]
         return b""
+
+    async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
+        """Wait until the stream's next message is due."""
+        position = stream.position
+        while (position, leader) == (group.machines.applied, group.leader):
+            await group.consensus.wait_progress()
+        with self._clock.timeout_at(self._clock.now() + FEED_WAIT):
+            while self._last_client_entry(group) <= position and leader == group.leader:
+                await group.consensus.wait_progress()
+        if not stream.is_committing and stream.piggybacked <= position:
+            return
+        with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
+            while True:
+                if stream.is_committing:
+                    await trio.lowlevel.checkpoint()  # Let the response go first if it is ready.
+                if self._last_client_entry(group) > stream.piggybacked or leader != group.leader:
+                    return
+                await group.consensus.wait_progress()
 
     async def _wait_leader(self, group: MemberGroup) -> NodeId:
         """Wait until a leader is known. A leaderless member may be partitioned from the cluster.
@@ -169,7 +240,7 @@ class StateStreamer:
         self, group: MemberGroup, position: Index, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
         """Yield the messages after `position`, each paired with the resulting stream position."""
-        log, applied = group.consensus.raft.log, group.machines.applied
+        log = group.consensus.raft.log
         if not position or position + 1 < log.first_index:
             # The requested entries are no longer in memory, so send a snapshot instead.
             snapshot = self._snapshot_after(position, group.machines, log.first_index)
@@ -177,9 +248,13 @@ class StateStreamer:
                 yield chunk, snapshot.index if chunk.is_last else position
             yield FeedEntries(leader, ()), snapshot.index
         else:
-            entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
-            position = entries[-1].index if entries else position
-            yield FeedEntries(leader, tuple(map(self._for_client, entries))), position
+            entries = self._entries_after(group, position)
+            yield FeedEntries(leader, entries), entries[-1].index if entries else position
+
+    def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
+        log, applied = group.consensus.raft.log, group.machines.applied
+        entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
+        return tuple(map(self._for_client, entries))
 
     def _full_snapshot(self, group: MemberGroup) -> Iterator[FeedSnapshotChunk]:
         machines = group.machines
