@@ -8,8 +8,8 @@ import pytest
 import trio
 
 import microos
-from microos._cluster.consensus import driver, observer, streamer
 from microos._base.types import NodeId
+from microos._cluster.consensus import driver, observer, streamer
 from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.streamer import StateStreamer
 from tests.acceptance.test_client import following
