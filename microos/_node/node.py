@@ -94,7 +94,8 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
 
     def create() -> Kv:
         kernel, settings = node._kernel, node._kernel.settings
-        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
+        participates = settings.ring.participate and not settings.client
+        driver = StoreDriver(kernel, settings.kv, participates=participates)
         durable = DurableStore(kernel)
         return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, node._run_in_node)
 
