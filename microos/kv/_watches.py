@@ -212,16 +212,14 @@ class KeyWatches:
             return
         before, self._owners = self._owners, {slot: self._owners_up(slot) for slot in self._owners}
         if before != self._owners:
-            for name, key in self._keys.items():
+            moved = [
+                n for n, key in self._keys.items() if before[key.slot] != self._owners[key.slot]
+            ]
+            for name in moved:
+                key = self._keys[name]
                 self._move(name, key, before[key.slot], self._owners[key.slot])
             self.flush()
-            self._revalidate(
-                [
-                    name
-                    for name, key in self._keys.items()
-                    if before[key.slot] != self._owners[key.slot]
-                ]
-            )
+            self._revalidate(moved)
 
     def _revalidate(self, names: list[bytes]) -> None:
         if self.cache is not None:

@@ -884,15 +884,16 @@ def features(number: int) -> Outcome:
 
 def near_cached(number: int) -> Outcome:
     """Isolate one node and pause another, while the others overwrite keys that they have cached."""
-    config, chance = draw(number, 3, 14, "node")[0], random.Random(number)
+    config, chance = draw(number, 3, 22, "node")[0], random.Random(number)
     config = _without_random_faults(config, timeout=0.5)
     config.events, config.has_features, config.logins_ns, config.ttl = None, False, 0, 2.0
     while config.store is None:
         config.store = swarms._store(chance)
-    config.store = msgspec.structs.replace(config.store, keys=1, think_ns=0, call_ns=0)
+    config.store = msgspec.structs.replace(config.store, keys=1, think_ns=SECOND, call_ns=0)
+    config.gossip = GossipSettings()  # Fast failure detection would drop the keys by itself.
     plan = [
-        Fault(4 * SECOND, "isolate", {"node": 1, "for_ns": 2 * SECOND}),
-        Fault(7 * SECOND, "pause", {"node": 2, "for_ns": 2 * SECOND}),
+        Fault(5 * SECOND, "isolate", {"node": 1, "for_ns": 3 * SECOND}),
+        Fault(9 * SECOND, "pause", {"node": 2, "for_ns": 2 * SECOND}),
     ]
     return _nodes(config, plan)
 

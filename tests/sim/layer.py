@@ -32,6 +32,9 @@ class Layer:
 
     machines: Sequence[SimulatedMachine]
 
+    extra_keys: Sequence[bytes] = ()
+    """The keys that only this layer's workloads use."""
+
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         self.config = config
         self.sim = Simulation(config.seed)
@@ -54,7 +57,9 @@ class Layer:
         self.call_checker = CallChecker(self.sim)
         self.kv: KvChecker | None = None
         if config.store is not None:
-            self.kv = KvChecker(self.sim, keys_of(config.store), self._store_cores)
+            self.kv = KvChecker(
+                self.sim, [*keys_of(config.store), *self.extra_keys], self._store_cores
+            )
         self.stop_ns = config.end_ns - min(3 * SECOND, (config.end_ns - config.tail_ns) // 3)
         """When the clients stop."""
         self._settled = Index(0)

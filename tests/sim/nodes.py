@@ -31,7 +31,7 @@ from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.simulation import FAULT, SECOND
 from tests.sim.application import ApplicationProcess
-from tests.sim.checkers.near_cache import STALENESS, NearCacheChecker
+from tests.sim.checkers.near_cache import STALENESS
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
 from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
@@ -44,7 +44,7 @@ from tests.sim.workloads.node_durable import DurableHistory
 from tests.sim.workloads.node_event import EventUsers
 from tests.sim.workloads.node_feature import FeatureChecker, FeatureUsers
 from tests.sim.workloads.node_link import LinkChecker, LinkUsers
-from tests.sim.workloads.node_near_cache import read_through_near_cache
+from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.sim.workloads.node_store import StoreWorkload, service_of
 from tests.sim.workloads.store_history import place_of
 
@@ -82,6 +82,7 @@ class NodesSimulation(Layer):
     """One simulation run of the `node` layer."""
 
     machines: Sequence[Member]
+    extra_keys = tuple(SINGLE_WRITER_KEYS.values())
 
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         super().__init__(config, plan)
@@ -287,9 +288,7 @@ class NodesSimulation(Layer):
                     nursery.start_soon(LinkUsers(node, process, self._link_checker, is_over).run)
                 if store is not None:
                     nursery.start_soon(StoreWorkload(self, store, node, process).run)
-                    assert self.kv is not None
-                    checker = NearCacheChecker(self.sim, self.kv, f"{process.name}.{process.boot}")
-                    nursery.start_soon(read_through_near_cache, self, node, process, checker)
+                    nursery.start_soon(NearCacheUsers(self, store, node, process).run)
                 if events is not None:
                     nursery.start_soon(events.run, node)
                 if features is not None:

@@ -1,4 +1,8 @@
-"""The near cache workload of the `node` layer: it reads the keys that `node_store.py` writes."""
+"""The near cache workload of the `node` layer.
+
+It reads the keys that `node_store.py` writes, and two keys that have a single writer. Those stay
+cached on the other nodes during a fault, whereas any local write, even a failed one, drops a key.
+"""
 
 from __future__ import annotations
 
@@ -7,36 +11,70 @@ from microos.errors import MicroosError
 from microos.testing._sim.process import SimulatedProcess
 from tests.sim.checkers.near_cache import NearCacheChecker
 from tests.sim.layer import Layer
+from tests.sim.swarm import StoreWorkloadConfig
+from tests.sim.workloads.store import StoreUsers
 from tests.sim.workloads.store_history import BUCKET, SUFFICIENT_TIMEOUT, KvOperation, keys_of
 
-THINK = 0.1
-"""Mean seconds between the reads of one process."""
+SINGLE_WRITER_KEYS = {"n0": b"n0", "n2": b"n2"}
+"""The key that only one node writes, by the name of that node."""
 
-READERS = 0.6
+THINK = 0.1
+"""Mean seconds between the operations of one process."""
+
+READERS = 0.7
 """The fraction of processes that use a near cache."""
 
 
-async def read_through_near_cache(
-    layer: Layer, node: Node, process: SimulatedProcess, checker: NearCacheChecker
-) -> None:
-    """Read random keys until the workloads stop."""
-    sim, clock, chance = layer.sim, process.clock, process.random("near cache")
-    if chance.random() >= READERS:
-        return
-    assert layer.config.store is not None
-    bucket, keys = node.kv.bucket(BUCKET, int, near_cache=True), keys_of(layer.config.store)
-    while True:
-        await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
-        if sim.now >= layer.stop_ns:
-            return
-        key = chance.choice(keys)
-        read = KvOperation(-1, "get", key, process.name, sim.now, SUFFICIENT_TIMEOUT)
+class NearCacheUsers(StoreUsers):
+    """The simulated users of one process's near cache."""
+
+    def __init__(
+        self, layer: Layer, store: StoreWorkloadConfig, node: Node, process: SimulatedProcess
+    ) -> None:
+        super().__init__(layer, store, f"{process.name}.{process.boot}", process.random("near"))
+        self._clock = process.clock
+        self._own_key = SINGLE_WRITER_KEYS.get(process.name)
+        self._is_reader = self._chance.random() < READERS
+        self._bucket = node.kv.bucket(BUCKET, int, near_cache=self._is_reader)
+        self._checker = NearCacheChecker(self._sim, self._kv, self._process)
+
+    async def run(self) -> None:
+        """Run operations sequentially until `stop_ns`."""
+        chance, choices = self._chance, (keys_of(self._store), [*SINGLE_WRITER_KEYS.values()])
+        while True:
+            await self._clock.sleep_until(self._clock.now() + 2 * THINK * chance.random())
+            if self._sim.now >= self._stop:
+                return
+            if self._own_key is not None and chance.random() < 0.15:
+                await self._write(self._own_key)
+                if self._is_reader:
+                    await self._read(self._own_key)
+            elif self._is_reader:
+                await self._read(chance.choice(chance.choice(choices)))
+
+    def _operation(self, kind: str, key: bytes) -> KvOperation:
+        return KvOperation(0, kind, key, f"{self._process}.near", self._sim.now, SUFFICIENT_TIMEOUT)
+
+    async def _write(self, key: bytes) -> None:
+        write = self._operation("put", key)
+        self._kv.began(write)
         try:
-            if chance.random() < 0.25:
-                read.found = (await bucket.get_many([key], timeout=read.timeout)).get(key)
+            version = await self._bucket.put(key, write.number, timeout=write.timeout)
+        except MicroosError as error:
+            self._finish(write, error)
+        else:
+            write.version = write.visible_version = version
+            self._finish(write, None)
+
+    async def _read(self, key: bytes) -> None:
+        read = self._operation("get", key)
+        read.timeout = THINK  # A long wait for one key would leave the others unread in a fault.
+        try:
+            if self._chance.random() < 0.25:
+                read.found = (await self._bucket.get_many([key], timeout=read.timeout)).get(key)
             else:
-                read.found = await bucket.get(key, timeout=read.timeout)
+                read.found = await self._bucket.get(key, timeout=read.timeout)
         except MicroosError:
-            continue
-        sim.sometimes("near_cache.hit" if sim.now == read.begun_ns else "near_cache.miss")
-        checker.ended(read)
+            return
+        self._sim.sometimes(f"near_cache.{'hit' if self._sim.now == read.begun_ns else 'miss'}")
+        self._checker.ended(read)
