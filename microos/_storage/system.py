@@ -1,6 +1,6 @@
 """A real data directory, protected by a lock, with all I/O serialized on one thread.
 
-    task ──▶ queue ──▶ thread: pwritev, fdatasync ──run_sync_soon──▶ task
+    task ──▶ queue ──▶ thread: pwritev, fdatasync ──pipe──▶ task
 
 A write and the subsequent sync are submitted to the thread as a single job. The dedicated thread
 preserves the order of operations and is faster than `trio.to_thread`: a synced 300-byte write takes
@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
+from weakref import finalize
 
 import outcome
 import trio
@@ -189,19 +190,48 @@ class _DiskThread:
     """A thread that runs jobs one at a time, in FIFO order."""
 
     def __init__(self) -> None:
-        self._jobs: SimpleQueue[_DiskJob | None] = SimpleQueue()
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._reader, self._writer = os.pipe()
+        os.set_blocking(self._writer, False)
+        # Defer closing the pipe until neither the thread nor a task can be using it.
+        finalize(self, os.close, self._reader).atexit = False
+        finalize(self, os.close, self._writer).atexit = False
+        self._is_listening = False
         # Use a daemon thread, so that a hung disk can't keep the process from exiting.
         threading.Thread(target=self._work, name="microos-disk", daemon=True).start()
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` on the thread, and return its result or raise its exception."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        result: T = await self.begin(work).wait()
+        result: T = await (self.begin(work).wait() if self._is_listening else self._listen(work))
         return result
+
+    async def _listen(self, work: Callable[[], Any]) -> Any:
+        """Run a job and wait for it on the pipe, which only one task can do at a time.
+
+        Compared with `run_sync_soon`, this saves an event loop iteration and a system call.
+        """
+        ended: list[outcome.Outcome[Any]] = []
+
+        def job() -> None:
+            ended.append(outcome.capture(work))
+            with suppress(BlockingIOError):  # A full pipe is readable anyway.
+                os.write(self._writer, b"\0")
+
+        self._is_listening = True
+        try:
+            self._jobs.put(job)
+            while True:  # A wakeup may stem from a job whose task was cancelled.
+                await trio.lowlevel.wait_readable(self._reader)
+                os.read(self._reader, 64)
+                if ended:
+                    return ended.pop().unwrap()
+        finally:
+            self._is_listening = False
 
     def begin(self, work: Callable[[], Any]) -> _DiskJob:
         job = _DiskJob(work)
-        self._jobs.put(job)
+        self._jobs.put(job.run)
         return job
 
     def stop(self) -> None:
@@ -210,7 +240,7 @@ class _DiskThread:
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            job.run()
+            job()
 
 
 class _DiskJob:

@@ -781,7 +781,8 @@ class Raft:
             return
         if not leadership.replication.on_append_response(sender, response, self.commit):
             return
-        self._advance_commit(leadership)
+        if response.index > self.commit:
+            self._advance_commit(leadership)
         if sender == leadership.transferee and leadership.replication.is_caught_up(sender):
             self._complete_transfer(leadership, sender)
 

@@ -420,26 +420,11 @@ class Lock(Handle):
         lost = self._lease._loss_reason()
         self._stop_watching()
         self._kernel.shutdown.leases.drop(self)
-        if lost:
-            self._unregister(self._lease._session)
-        else:
-            # Start the release first, because exiting the cancel scope may raise.
-            released = self._release(self._lease)
-        swallowed = bool(self._scope.__exit__(kind, error, traceback))
+        self._unregister(self._lease._session)
         if not lost:
-            await self._wait_released(released, error)
-        elif error is None or swallowed:
+            await self._release(self._lease, kind, error, traceback)
+        elif self._scope.__exit__(kind, error, traceback) or error is None:
             self._lease.check()
-
-    async def _wait_released(self, released: trio.Event, error: BaseException | None) -> None:
-        try:
-            deadline = self._clock.now() + RELEASE_TIMEOUT
-            with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
-                await released.wait()
-        except trio.Cancelled:
-            # As in a nursery, cancellation must not replace the block's own exception.
-            if error is None:
-                raise
 
     # State machine events for this lock owner.
 
@@ -608,28 +593,40 @@ class Lock(Handle):
 
     # Releasing.
 
-    def _release(self, lease: Lease) -> trio.Event:
-        """Start releasing the lock, and return an event that is set when the release commits."""
+    async def _release(
+        self,
+        lease: Lease,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """Leave the block and release the lock, finishing in the background if interrupted."""
         lease._released = True
         command = ReleaseLock(self._namespace, self._name, self._owner, lease.token)
-        return self._start_release(lease._session, command)
+        is_released = False
+        self._kernel.shutdown.leases.expect_release(lease)
+        try:
+            self._scope.__exit__(kind, error, traceback)
+            deadline = self._clock.now() + RELEASE_TIMEOUT
+            with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
+                await self._submit_release(lease._session, command)
+                is_released = True
+        except trio.Cancelled:
+            # As in a nursery, cancellation must not replace the block's own exception.
+            if error is None:
+                raise
+        finally:
+            if not is_released:
+                self._start_release(lease._session, command)
+            self._kernel.shutdown.leases.settle(lease)
 
-    def _start_release(
-        self, session: NodeSession, command: ReleaseLock | CancelAcquire
-    ) -> trio.Event:
-        done = trio.Event()
-        self._kernel.shutdown.leases.expect_release(done)
-
+    def _start_release(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
         async def release() -> None:
-            # When a node fails, it cancels the tasks that hold locks on behalf of other threads.
-            # Those threads keep running, so their locks must not be released.
-            await trio.lowlevel.checkpoint_if_cancelled()
             await self._submit_release(session, command)
-            self._kernel.shutdown.leases.settle(done)
-            done.set()
+            self._kernel.shutdown.leases.settle(release)
 
+        self._kernel.shutdown.leases.expect_release(release)
         self._kernel.tasks.spawn(release)
-        return done
 
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire
@@ -640,7 +637,9 @@ class Lock(Handle):
         the result directly from the leader. A member that is partitioned from the leader relays the
         command through another member.
         """
-        self._unregister(session)
+        # When a node fails, it cancels the tasks that hold locks on behalf of other threads. Those
+        # threads keep running, so their locks must not be released.
+        await trio.lowlevel.checkpoint_if_cancelled()
         retries = 0
         while not session.lost:
             with suppress(MicroosError):

@@ -73,7 +73,7 @@ from microos.settings import RaftSettings
 CALLER_STEPS = 3
 """The number of event loop iterations to wait for a caller to submit a follow-up command.
 
-A caller that acquires a lock and immediately releases it needs three iterations.
+A caller that acquires a lock and immediately releases it needs up to three iterations.
 """
 
 ANNOUNCE_DELAY = 0.01
