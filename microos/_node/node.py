@@ -94,8 +94,7 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
 
     def create() -> Kv:
         kernel, settings = node._kernel, node._kernel.settings
-        participates = settings.ring.participate and not settings.client
-        driver = StoreDriver(kernel, settings.kv, participates=participates)
+        driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
         durable = DurableStore(kernel)
         return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, node._run_in_node)
 
@@ -277,6 +276,8 @@ class Node(Handle):
             _ = self.sync, self.kv, self.auth, self.event, self.db
         elif settings.event.backend:
             _ = self.event  # Report an unusable backend now rather than at the first event.
+        if settings.ring.participate:
+            _ = self.kv  # Other nodes send requests to any node that offers to own keys.
         if self._subscribers:
             _ = self._messages
         if settings.event.platform and not settings.client:
