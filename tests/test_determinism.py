@@ -30,6 +30,7 @@ EXEMPT = {
         "a random key suffix for closures that must not share results",
     ),
     "kv/_fingerprint.py": ("*", "hashes times; it reads no clock"),
+    "rpc/reassembly.py": ("_raise_malloc_thresholds", "affects only the C allocator"),
     "_base/forks.py": ("*", "real processes"),
     "_portal/": ("*", "real threads; the simulator has its own adapters"),
     "aio.py": ("*", "asyncio applications"),

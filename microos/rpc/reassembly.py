@@ -13,6 +13,7 @@ protocol errors.
 from __future__ import annotations
 
 from enum import Enum
+from functools import cache
 from io import BytesIO
 from typing import Generic, TypeVar
 
@@ -21,6 +22,9 @@ from microos.errors import RemoteProtocolError
 from microos.rpc.messages import CallFrame, ChunkFrame, ResponseFrame
 
 FirstFrame = TypeVar("FirstFrame", CallFrame, ResponseFrame)
+
+MMAP_THRESHOLD_MAX = 8 * limits.MIB
+"""The highest threshold that we ask for. glibc then keeps up to twice as much free memory."""
 
 
 class ReassemblyStatus(Enum):
@@ -69,6 +73,7 @@ class BodyReassembler(Generic[FirstFrame]):
             raise RemoteProtocolError(
                 f"expected the first chunk of a {first.size}-byte body, got {len(first.body)} bytes"
             )
+        _raise_malloc_thresholds(min(4 << first.size.bit_length(), MMAP_THRESHOLD_MAX))
         body = BytesIO()
         self.bodies[first.id] = (first, body)
         self._count(body.write(first.body))
@@ -124,3 +129,15 @@ class BodyReassembler(Generic[FirstFrame]):
         for id, (first, body) in self.bodies.items():
             assert first.id == id
             assert body.tell() < first.size <= limits.RPC_BODY_MAX
+
+
+@cache
+def _raise_malloc_thresholds(size: int) -> None:
+    """Make glibc reuse freed blocks of up to `size` bytes instead of returning them to the kernel.
+
+    With a few large bodies in flight, the heap otherwise shrinks and regrows for every call, and
+    the page faults cost more than the rest of the call. Freeing a block raises the thresholds to
+    fit it, unless the application has set them (see `M_MMAP_THRESHOLD` in mallopt(3)). The block
+    is never touched, so it takes no physical memory.
+    """
+    bytes(size)
