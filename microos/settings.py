@@ -430,7 +430,7 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
     near_cache_memory: _Memory = 64 * 1024 * 1024
     """The memory limit in bytes for this process's near cache, which evicts the least recently used
-    keys. Each key incurs about 1.5 KiB of overhead in addition to its name and value.
+    keys. Each key incurs about 2 KiB of overhead in addition to its name and value.
     """
 
     near_cache_staleness: _Staleness = 2.0

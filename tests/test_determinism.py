@@ -29,6 +29,7 @@ EXEMPT = {
         "_namespace_of",
         "a random key suffix for closures that must not share results",
     ),
+    "kv/_near_cache.py": ("*", "a lock between threads; uncontended in the simulator"),
     "kv/_fingerprint.py": ("*", "hashes times; it reads no clock"),
     "rpc/reassembly.py": ("_raise_malloc_thresholds", "affects only the C allocator"),
     "_base/forks.py": ("*", "real processes"),

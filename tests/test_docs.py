@@ -152,6 +152,7 @@ def test_metrics_in_alerts_and_tables_exist() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
+        cluster[0].kv.bucket("prices", near_cache=True)
         known.update(family.name for family in cluster[0].metrics.collect())
 
     run_cluster(scenario, 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from operator import call
 from typing import Any, TypeVar, cast, overload
@@ -107,7 +106,6 @@ class Kv(Handle):
         self._losses = losses
         self._run_in_node = run_in_node
         self._near = NearCacheHolder()
-        self._near_lock = threading.Lock()
 
     @overload
     def bucket(
@@ -195,9 +193,10 @@ class Kv(Handle):
             return RingBucket(options, *shared, evict=evict)
         from microos.kv._near_cache import NearCache, NearCachedBucket
 
-        with self._near_lock:
-            if self._near.cache is None:
-                self._near.cache = NearCache(self._kernel, self._driver.watches, self._run_in_node)
+        if self._near.cache is None:
+            cache = NearCache(self._kernel, self._driver.watches, self._run_in_node)
+            if vars(self._near).setdefault("cache", cache) is cache:  # Another thread may have won.
+                self._run_in_node(cache.attach)
         return NearCachedBucket(options, *shared, evict=evict)
 
     @any_thread

@@ -46,7 +46,7 @@ from microos.ring.ring import slot_of
 
 T = TypeVar("T")
 
-RECORD_OVERHEAD = 1536
+RECORD_OVERHEAD = 2048
 """The measured bytes that a cached key and its watch use, in addition to the name and value."""
 
 
@@ -110,10 +110,9 @@ class NearCache:
         self.hits = metric(Counter, "hits", "Reads served from the near cache.", "bucket")
         self.misses = metric(Counter, "misses", "Reads that missed the near cache.", "bucket")
         self._dropped = metric(Counter, "drops", "Entries dropped from the near cache.", "reason")
-        self.declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
+        self._declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
         self._entries = metric(Gauge, "entries", "Keys in the near cache.")
         self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")
-        run_in_node(self._attach)
 
     def get(self, name: bytes) -> NearRecord | None:
         """Return a key's record if it may be served."""
@@ -197,7 +196,8 @@ class NearCache:
 
     # Called in the node's thread.
 
-    def _attach(self) -> None:
+    def attach(self) -> None:
+        """Subscribe to the change streams and to the ring."""
         self._watches.cache = self
         self._kernel.ring.on_change(self._on_ring_change)
         self._kernel.machines.on_cluster_replaced(self.clear)
@@ -240,6 +240,9 @@ class NearCache:
                     self._remove(name, "unconfirmed")
         self._schedule_update()
 
+    def count_declined(self, count: int) -> None:
+        self._declined.inc(count)
+
     def _on_ring_change(self) -> None:
         before, self._ring = self._ring.positions, self._kernel.ring.current()[0]
         after = self._ring.positions
@@ -253,7 +256,7 @@ class NearCachedBucket(RingBucket[T]):
 
     def __init__(self, options: BucketOptions, *arguments: Any, evict: bool) -> None:
         super().__init__(options, *arguments, evict=evict)
-        assert self._near.cache is not None
+        assert isinstance(self._near.cache, NearCache)
         self._cache = self._near.cache
         self._count_hit = self._cache.hits.labels(self.name).inc
         self._count_miss = self._cache.misses.labels(self.name).inc

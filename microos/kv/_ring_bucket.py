@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from microos._base import limits
 from microos._base.handle import Executor
@@ -24,16 +24,20 @@ from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
-if TYPE_CHECKING:
-    from microos.kv._near_cache import NearCache
-
 T = TypeVar("T")
+
+
+class WriteObserver(Protocol):
+    """The part of `NearCache` that writes use."""
+
+    def invalidate(self, names: Iterable[bytes]) -> None: ...
+    def clear(self, prefix: bytes) -> None: ...
 
 
 class NearCacheHolder:
     """Shares a node's near cache with all of its buckets, including those opened before it."""
 
-    cache: NearCache | None = None
+    cache: WriteObserver | None = None
 
 
 class RingBucket(Bucket[T]):

@@ -19,10 +19,10 @@ stream's *lease*.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -45,9 +45,6 @@ from microos.ring.messages import (
 from microos.ring.ring import ReplicaOwner
 from microos.ring.watchers import POLL_SECONDS
 
-if TYPE_CHECKING:
-    from microos.kv._near_cache import NearCache
-
 REOPEN_BACKOFF = Backoff(0.1, 2.0)
 """The delay before restarting a failed stream."""
 
@@ -66,6 +63,16 @@ DECLINED_RETRY_DELAY = 30.0
 """Seconds after which the near cache's keys are offered again to an owner that had no room."""
 
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
+
+
+class WatchObserver(Protocol):
+    """The part of `NearCache` that change streams use."""
+
+    staleness: float
+
+    def revalidate(self, names: Iterable[bytes]) -> None: ...
+    def count_declined(self, count: int, /) -> None: ...
+    def clear(self) -> None: ...
 
 
 class StreamLease:
@@ -132,7 +139,7 @@ class KeyWatches:
         """Keys that were already idle at the last sweep, and will be dropped by the next."""
         self._is_sweep_scheduled = False
         self._is_closed = False
-        self.cache: NearCache | None = None
+        self.cache: WatchObserver | None = None
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
         """Wait until a key should be reread.
@@ -312,7 +319,7 @@ class KeyWatches:
                     self._keys[name].unwatched_at = stream.owner
                     self._keys[name].reported.unpark_all()
             if self.cache is not None:
-                self.cache.declined.inc(len(request.add))
+                self.cache.count_declined(len(request.add))
                 retry = partial(self._resend, stream, [name for _, name in request.add])
                 self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
         stream.is_busy = False

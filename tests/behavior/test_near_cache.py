@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 import pydantic
 import pytest
 
 import microos
-from microos._portal.proxy import handle_of
 from tests.behavior.app import App
 from tests.current_node import forget_open_nodes
 
@@ -19,7 +18,8 @@ class Cart(pydantic.BaseModel):
 
 
 def hits_of(node: microos.Node) -> float:
-    return float(sum(each.value for each in handle_of(node).kv._near.cache.hits.collect().samples))
+    [hits] = [each for each in node.metrics.collect() if each.name == "microos_kv_near_cache_hits"]
+    return sum(cast(float, sample.value) for sample in hits.samples)
 
 
 async def hit(app: App, node: microos.Node, read: Callable[[], Awaitable[Any]]) -> Any:

@@ -8,13 +8,13 @@ from typing import Any, cast
 import pytest
 import trio
 
-import microos
 from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
+from microos.kv._bucket import Bucket
 from microos.kv._near_cache import NearCachedBucket
 from microos.kv._ring_bucket import RingBucket
 from microos.ring.messages import PollKeysRequest, WatchKeysRequest
-from microos.ring.watchers import ChangeStreamTable
+from microos.ring.watchers import ChangeStreamTable, CompletedPoll
 from microos.settings import Settings
 from tests.acceptance.test_client import start_client
 from tests.ring.log import owner
@@ -28,7 +28,7 @@ STALENESS = Settings.local().kv.near_cache_staleness
 Near = NearCachedBucket[Any]
 
 
-def run(scenario: Callable[[Cluster, Near, microos.kv.Bucket[Any]], Awaitable[None]]) -> None:
+def run(scenario: Callable[[Cluster, Near, Bucket[Any]], Awaitable[None]]) -> None:
     """Run a scenario with a client's near-cached bucket and a member's plain one."""
 
     async def main(cluster: Cluster) -> None:
@@ -54,7 +54,7 @@ async def warm_up(cluster: Cluster, near: Near, key: str) -> Any:
 
 
 def test_hits_continue_without_an_owner_and_end_with_a_partition() -> None:
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put("a", 1)
         await warm_up(cluster, near, "a")
         cluster.pause(2, 2 * STALENESS)
@@ -74,7 +74,7 @@ def test_hits_continue_without_an_owner_and_end_with_a_partition() -> None:
 
 
 def test_a_write_that_overtakes_the_fill_is_not_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         read = RingBucket._read
 
         async def read_then_write(*arguments: Any) -> bytes | None:
@@ -99,7 +99,7 @@ def test_a_write_that_overtakes_the_fill_is_not_hidden(monkeypatch: pytest.Monke
 
 
 def test_uncertain_and_cancelled_writes_drop_the_key() -> None:
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await warm_up(cluster, near, "a")
         await warm_up(cluster, near, "b")
         cluster.partition([CLIENT], [0, 1, 2])
@@ -115,8 +115,20 @@ def test_uncertain_and_cancelled_writes_drop_the_key() -> None:
     run(scenario)
 
 
+def test_a_stalled_node_thread_cannot_prolong_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
+        await warm_up(cluster, near, "a")
+        later = near._cache.timer() + STALENESS
+
+        monkeypatch.setattr(near._cache, "timer", lambda: later)
+
+        assert not is_hit(near, "a")
+
+    run(scenario)
+
+
 def test_a_value_expires_without_a_notification() -> None:
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put("a", 1, ttl=0.5)
         await warm_up(cluster, near, "a")
         cluster.partition([CLIENT], [0, 1, 2])
@@ -133,7 +145,7 @@ def test_a_value_expires_without_a_notification() -> None:
 def test_keys_are_cached_again_after_an_owner_restarts_and_a_node_joins() -> None:
     keys = [f"key {number}" for number in range(20)]
 
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await near.get_many(keys)
         cluster.crash(1)
         cluster.restart(1)
@@ -151,7 +163,7 @@ def test_keys_are_cached_again_after_an_owner_restarts_and_a_node_joins() -> Non
 
 
 def test_an_absent_key_is_cached_once_its_replicas_are_in_sync() -> None:
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await near.get("a")
         replicas = [cluster[number].kv._driver.core.replica for number in range(3)]
         slot = near._reserve(b"a").slot
@@ -170,7 +182,7 @@ def test_an_absent_key_is_cached_once_its_replicas_are_in_sync() -> None:
 def test_eviction_frees_memory_here_and_on_the_owners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_IDLE_WATCHES_MAX", 0)
 
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put_many(dict.fromkeys("abcd", bytes(300 * limits.KIB)))
         for key in "abcad":
             await warm_up(cluster, near, key)
@@ -189,12 +201,12 @@ def test_eviction_frees_memory_here_and_on_the_owners(monkeypatch: pytest.Monkey
 def test_a_key_is_not_served_until_its_owners_have_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_NEAR_CACHE_WATCHERS_MAX", 1)
 
-    async def scenario(cluster: Cluster, near: Near, other: microos.kv.Bucket[Any]) -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await warm_up(cluster, near, "a")
         await near.get("b")
         await cluster.sleep(STALENESS)
         assert not is_hit(near, "b")
-        assert near._cache.declined.collect().samples == [((), 3)]
+        assert near._cache._declined.collect().samples == [((), 3)]
 
         await other.put("a", 1)
         await cluster.wait_until(lambda: is_hit(near, "b"), 40.0)
@@ -208,7 +220,7 @@ def test_a_poll_is_complete_only_if_an_open_stream_has_reported_everything(
     monkeypatch.setattr(limits, "KV_WATCH_BATCH", 1)
     table, node_id = ChangeStreamTable(), owner("a").node_id
     table.update(node_id, WatchKeysRequest(0, 0, 0, 1, True, ((0, b"a"), (0, b"b")), ()), 0.0)
-    polls = []
+    polls: list[CompletedPoll] = []
 
     for handle in range(3):
         table.poll(node_id, PollKeysRequest(0, 0, 0, 1), handle, 0.0)
