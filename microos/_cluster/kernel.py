@@ -19,10 +19,6 @@ from collections.abc import Iterator
 import trio
 
 from microos._cluster.access_control import AccessControl
-from microos._cluster.admission.admission import AdmissionController
-from microos._cluster.admission.keys import ClusterKeys
-from microos._cluster.consensus.group import RaftStatus
-from microos._cluster.consensus.leader_watch import LeaderWatch
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.machines import MachineRegistry
 from microos._cluster.consensus.parts import GroupParts
@@ -40,6 +36,7 @@ from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._cluster.statistics import (
     NodeStatistics,
     QueueStatistics,
+    RaftStatus,
     link_queues,
     names_of,
     voters_may_fail,
@@ -69,8 +66,11 @@ class Kernel:
         self.access_control = AccessControl(local, telemetry)
         self.access = self.access_control.policy
 
-        credentials = local.credentials
-        keys = ClusterKeys(local, credentials, self.access_control) if credentials else None
+        keys = None
+        if local.credentials:
+            from microos._cluster.admission.keys import ClusterKeys
+
+            keys = ClusterKeys(local, local.credentials, self.access_control)
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """The keyring that encrypts stored values, or None if the cluster has no secret."""
         self.transport = transport = NodeTransport(local, tasks, telemetry, keys)
@@ -87,6 +87,8 @@ class Kernel:
         self.admission = None
         """Admits and revokes members, if the cluster uses join tokens."""
         if keys is not None:
+            from microos._cluster.admission.admission import AdmissionController
+
             self.admission = AdmissionController(
                 local, keys, self.access, transport, members, log, self.reencryption
             )
@@ -106,8 +108,13 @@ class Kernel:
         self.tasks.on_start(self.quorum_probe.run)
         # A new leader may use a different primary secret, which requires re-encryption.
         self.telemetry.subscribe(BecameLeader, self.reencryption.start)
-        watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
-        self.telemetry.subscribe(LinkLost, watch.link_lost)
+        if not self.local.never_holds_log:
+            from microos._cluster.consensus.leader_watch import LeaderWatch
+
+            watch = LeaderWatch(
+                self.local, self.tasks, self.transport.links, self.members, self.log
+            )
+            self.telemetry.subscribe(LinkLost, watch.link_lost)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""

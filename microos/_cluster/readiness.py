@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
+from typing import TYPE_CHECKING
 
 import trio
 
 from microos._base.clock import next_second
-from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.diagnostics import AwaitingData, DiskFull, DiskWritable, NodeNotReady
@@ -23,6 +23,9 @@ from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
+
+if TYPE_CHECKING:
+    from microos._cluster.admission.keys import ClusterKeys
 
 POLL_INTERVAL = 0.05
 """Seconds between polls of the readiness conditions that haven't been met yet."""

@@ -5,7 +5,7 @@ count.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -13,8 +13,8 @@ from microos._base import limits
 from microos._base.types import NodeId
 from microos._net.outbox import FrameQueue
 from microos.gossip.members import GossipMember
-from microos.raft.autopilot import MemberHealth
 from microos.raft.entry import Configuration
+from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance
 
 
@@ -43,6 +43,16 @@ class QueueStatistics(msgspec.Struct, frozen=True):
     """
     drops: int
     """The number of items that were discarded, were rejected, or timed out while waiting."""
+
+
+class RaftStatus(NamedTuple):
+    """A node's Raft role and log position, as reported in its statistics."""
+
+    role: str
+    term: int
+    commit_index: int
+    applied_index: int
+    last_index: int
 
 
 class NodeStatistics(msgspec.Struct, frozen=True):

@@ -10,11 +10,11 @@ The transport also decides which peers are allowed to connect.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, NodeId
-from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.diagnostics import OtherClusterRejected
 from microos._cluster.local_node import LocalNode
@@ -37,6 +37,9 @@ from microos.errors import StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
+
+if TYPE_CHECKING:
+    from microos._cluster.admission.keys import ClusterKeys
 
 DUPLICATE_EXIT_DELAY = 0.2
 """Seconds that a duplicate process delays its exit, so that the original receives its `Hello`."""

@@ -28,7 +28,6 @@ import trio
 from microos._base import limits
 from microos._base.forks import close_in_children
 from microos._base.types import Address
-from microos._net.local import LocalSocket
 from microos._net.network import LOCAL
 
 DATAGRAMS_PER_WAKE = 64
@@ -233,6 +232,8 @@ class LocalListener(SystemListener):
     """A listener on the node's Unix socket; see `LocalSocket`."""
 
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
+        from microos._net.local import LocalSocket
+
         self._local = LocalSocket(cluster, address, data_dir)
         super().__init__(self._local.socket)
 

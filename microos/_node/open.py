@@ -21,7 +21,7 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
@@ -33,14 +33,11 @@ from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
 from microos._cluster.runtime import Runtime, system
-from microos._cluster.workers.sharing import DirectorySharing
-from microos._cluster.workers.siblings import SiblingRegistry
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._portal.node_thread import check_system
 from microos._storage.memory import MemoryDisk
-from microos._storage.system import SystemDisk
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter
 from microos._telemetry.metric_registry import MetricFamily, registry
@@ -51,6 +48,10 @@ from microos.service import _current as current
 from microos.service._service import Service
 from microos.service._types import is_async
 from microos.settings import Settings
+
+if TYPE_CHECKING:
+    from microos._cluster.workers.sharing import DirectorySharing
+    from microos._storage.system import SystemDisk
 
 CONNECT_TIMEOUT = 2.0
 """Seconds that `open` waits for the node to join its cluster."""
@@ -284,10 +285,14 @@ async def _enter_directory(
     # With join tokens, every node must be admitted individually, so worker processes can't share a
     # data directory.
     if may_share and not settings.client and not settings._uses_tokens:
+        from microos._cluster.workers.siblings import SiblingRegistry
+
         siblings, disk = await SiblingRegistry.enter(
             settings, [service.name for service in services]
         )
     elif settings.data_dir is not None:
+        from microos._storage.system import SystemDisk
+
         disk = await SystemDisk.acquire(settings.data_dir)
 
     @stack.push_async_callback
@@ -300,6 +305,8 @@ async def _enter_directory(
 
     if siblings is None:
         return disk, None
+    from microos._cluster.workers.sharing import DirectorySharing
+
     return disk, DirectorySharing(siblings, settings, partial(_run_member, observe))
 
 

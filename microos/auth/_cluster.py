@@ -6,17 +6,20 @@ The underlying protocol is implemented in `_cluster/admission/`.
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from microos._base.arguments import require_count, require_seconds
 from microos._base.handle import Handle, any_thread
-from microos._cluster.admission.admission import AdmissionController
 from microos._cluster.kernel import Kernel
 from microos._security.keyring import format_key
 from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
 from microos.errors import RejectedError
+
+if TYPE_CHECKING:
+    from microos._cluster.admission.admission import AdmissionController
 
 JOIN_TOKEN_TTL_MAX = 1e9
 """The maximum TTL of a join token, in seconds."""

@@ -44,7 +44,7 @@ from microos.ring.messages import (
     RingResponseBatch,
     decode_request,
 )
-from microos.ring.planner import InSyncReport
+from microos.ring.reports import InSyncReport
 from microos.ring.ring import SLOTS, slot_set
 from microos.settings import KvSettings
 

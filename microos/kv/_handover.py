@@ -14,8 +14,9 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos.ring.core import StoreCore
-from microos.ring.planner import PAUSE_REASON, RingMemberView
+from microos.ring.planner import PAUSE_REASON
 from microos.ring.quorum import sources_needed
+from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
 
 INTERNAL_PREFIX = b"microos."

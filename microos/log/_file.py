@@ -22,7 +22,6 @@ import msgspec
 
 from microos._base import limits
 
-DAY = 86_400.0
 BACKUP_COUNT = 7
 
 WATCH_INTERVAL = 1.0

@@ -22,14 +22,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._telemetry.background_sender import BackgroundSender, drain, flush
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, safe_str
-from microos.log._file import DAY, RotatingLogFile
 from microos.log._formats import (
     IDENTITY,
     NODE_LOGGER,
@@ -42,6 +41,10 @@ from microos.log._formats import (
 from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
 
+if TYPE_CHECKING:
+    from microos.log._file import RotatingLogFile
+
+DAY = 86_400.0
 SERVERS = ("uvicorn", "uvicorn.error", "uvicorn.access", "gunicorn.error", "gunicorn.access")
 """Web server loggers that have their own handlers and don't propagate by default."""
 
@@ -126,7 +129,7 @@ class LogOutput:
 
     def _detach_from_parent(self) -> None:
         self._reported_drops = 0
-        if isinstance(self.destination, RotatingLogFile):
+        if not isinstance(self.destination, StandardStream):
             self.destination.close()  # The child opens its own file on its first write.
 
 
@@ -250,6 +253,8 @@ def setup(
         set_rate(rate_max)
         outputs: list[LogOutput] = []
         if file is not None:
+            from microos.log._file import RotatingLogFile
+
             Path(file).parent.mkdir(parents=True, exist_ok=True)
             destination = RotatingLogFile(Path(file), size_max, age_max)
             destination.open()

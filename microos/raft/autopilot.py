@@ -37,14 +37,13 @@ dead server cleanup and the stabilization time.
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Literal
 
 import msgspec
 
 from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Configuration, ConfigurationChange
-from microos.raft.sessions import CLUSTER_VERSION
+from microos.raft.health import MemberHealth
 
 LAG_MAX = 1000
 """A node counts as caught up if it is at most this many entries behind the commit index."""
@@ -60,28 +59,6 @@ Observers are promoted to learners to maintain this minimum, even if that exceed
 
 STABILIZATION_RATIO = 1 / 3
 """Stabilization period for rules 5 to 7, as a fraction of `dead_after` (10 s by default)."""
-
-
-class MemberHealth(msgspec.Struct, frozen=True):
-    """A node's state according to gossip."""
-
-    state: Literal["alive", "suspect", "dead", "stopped", "left"]
-    """A node may be reported as `stopped` or `left` before it has finished shutting down."""
-    since: float
-    """When the node entered this state, in seconds on the leader's clock."""
-    durable: bool | None = True
-    """Whether the node has a data directory; None if it has not announced that yet."""
-    zone: str = ""
-    """The node's failure domain, which also determines its region. Empty if unknown."""
-    host: str = ""
-    writable: bool = True
-    """Whether the node can write to its disk."""
-    cluster_version: int = CLUSTER_VERSION
-    """The highest cluster version that the node supports."""
-    linked: bool = True
-    """Whether the leader is connected to the node."""
-    draining: bool = False
-    """Whether the node is shutting down. It participates in Raft until it has stopped or left."""
 
 
 class ReplicationStatus(msgspec.Struct, frozen=True):

@@ -37,13 +37,11 @@ from microos._base.types import (
     LEAP,
     LEAP_INTERVAL,
     Address,
-    Index,
     NodeId,
     RandomSource,
-    Term,
     is_leap,
 )
-from microos.raft.entry import Configuration, SnapshotMark
+from microos.raft.entry import InitialCluster
 from microos.settings import RaftSettings
 
 RANK_DELAY = 2.0
@@ -52,27 +50,8 @@ RANK_DELAY = 2.0
 ROUND_TIMEOUT = 1.0
 """Minimum interval between Paxos rounds, in seconds. Up to 100% of jitter is added."""
 
-_Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 _Acceptors = Annotated[tuple[Address, ...], msgspec.Meta(max_length=1024)]
-_Voters = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=5)]
-
-
-class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
-    """The identity and initial voters of a new cluster, as agreed on during bootstrap."""
-
-    id: _Id
-    """A random cluster ID, which is preserved across epochs."""
-    epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
-    voters: _Voters = ()
-    """The 1, 3 or 5 initial voters, sorted. Empty if only the cluster ID is known."""
-    seed_digest: int = 0
-    """Digest of the acceptor list that chose this value, or 0 if no Paxos round was held."""
-
-    def mark(self) -> SnapshotMark:
-        """Return the position of the snapshot that each initial voter's log starts from."""
-        assert self.voters
-        return SnapshotMark(Index(1), Term(1), Configuration(voters=self.voters))
 
 
 class PaxosBallot(msgspec.Struct, frozen=True, array_like=True, order=True):

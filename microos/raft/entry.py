@@ -6,6 +6,7 @@ position before the first entry (Ongaro, "Consensus: Bridging Theory and Practic
 """
 
 from enum import IntEnum
+from typing import Annotated
 
 import msgspec
 
@@ -161,3 +162,20 @@ class CommandStamp(msgspec.Struct, frozen=True, gc=False):
 
 decode_command: Decoder[LogCommand] = Decoder(LogCommand)
 decode_configuration: Decoder[Configuration] = Decoder(Configuration)
+
+
+class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
+    """The identity and initial voters of a new cluster, as agreed on during bootstrap."""
+
+    id: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+    """A random cluster ID, which is preserved across epochs."""
+    epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
+    voters: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=5)] = ()
+    """The 1, 3 or 5 initial voters, sorted. Empty if only the cluster ID is known."""
+    seed_digest: int = 0
+    """Digest of the acceptor list that chose this value, or 0 if no Paxos round was held."""
+
+    def mark(self) -> SnapshotMark:
+        """Return the position of the snapshot that each initial voter's log starts from."""
+        assert self.voters
+        return SnapshotMark(Index(1), Term(1), Configuration(voters=self.voters))

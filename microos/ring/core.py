@@ -59,7 +59,6 @@ from microos.ring.messages import (
     WatchKeysRequest,
 )
 from microos.ring.operation import RingOperation
-from microos.ring.planner import RingMemberView
 from microos.ring.put import PutOperation
 from microos.ring.relay import (
     CoordinatorDeduplicator,
@@ -69,6 +68,7 @@ from microos.ring.relay import (
     coordinator_overloaded_error,
 )
 from microos.ring.replica import Replica
+from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner, Ring
 from microos.ring.scan import ScanOperation
 from microos.ring.slot_transfer import RingResponseHandler, SlotHandover

@@ -49,7 +49,7 @@ from microos.raft.messages import InstallSnapshot, Message, ProposeRequest, pack
 from microos.raft.sessions import ExpireSessions
 from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRingRequest, RingRequestBatch
-from microos.ring.planner import InSyncReport
+from microos.ring.reports import InSyncReport
 from microos.rpc.messages import CallFrame
 from microos.trace._traces import KEEP, TraceQuery
 from tests.sim.fuzzer import MessageFuzzer

@@ -29,6 +29,7 @@ from microos._telemetry.log_record import LogRecord
 from microos.log import _file as log_file
 from microos.log import _output as output
 from microos.log._formats import ConsoleFormatter, EcsFormatter, message_of, to_logging_record
+from microos.log._output import DAY
 
 
 @dataclass
@@ -549,7 +550,7 @@ def test_the_log_file_of_a_node_is_opened_as_soon_as_possible(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "logs" / "node.json"
-    destination = log_file.RotatingLogFile(file, 1_000_000, log_file.DAY)
+    destination = log_file.RotatingLogFile(file, 1_000_000, DAY)
     handler = output.BackgroundHandler([output.LogOutput(EcsFormatter({}), destination)])
     for number in range(3):
         handler.handle(to_logging_record(LogRecord("info", "node.ready", {"number": number})))

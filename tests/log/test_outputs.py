@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from microos._telemetry.background_sender import flush
-from microos.log._file import DAY, RotatingLogFile
+from microos.log._file import RotatingLogFile
 from microos.log._formats import EcsFormatter
-from microos.log._output import LogOutput, StandardStream
+from microos.log._output import DAY, LogOutput, StandardStream
 
 
 def console(path: Path) -> StandardStream:

@@ -13,13 +13,13 @@ from microos._base.types import Index, NodeId
 from microos.raft.autopilot import (
     AutopilotInput,
     LeadershipTransfer,
-    MemberHealth,
     ReplicationStatus,
     next_action,
 )
 from microos.raft.bootstrap import voters_for
 from microos.raft.configuration import apply_change, leave_joint, rejection_reason
 from microos.raft.entry import Configuration, ConfigurationChange
+from microos.raft.health import MemberHealth
 
 NOW = 1000.0
 LONG_AGO = 100.0

@@ -24,13 +24,12 @@ from microos.raft.bootstrap import (
     BootstrapPromise,
     BootstrapReject,
     BootstrapState,
-    InitialCluster,
     PaxosBallot,
     decode_bootstrap_message,
     single_node_cluster,
     voters_for,
 )
-from microos.raft.entry import Configuration, SnapshotMark
+from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
 from microos.settings import RaftSettings
 from tests.sim.fuzzer import MessageFuzzer
 

@@ -29,14 +29,9 @@ from microos.ring.entry import is_tombstone, value_of, version_to_int, visible_v
 from microos.ring.epochs import RingCommandResult, RingState, apply
 from microos.ring.messages import RingRequestBatch, decode_request, decode_response
 from microos.ring.placement import PlacementCache
-from microos.ring.planner import (
-    InSyncReport,
-    RingCommandFinished,
-    RingMemberTable,
-    RingMemberView,
-    RingPlanner,
-)
+from microos.ring.planner import RingCommandFinished, RingPlanner
 from microos.ring.quorum import quorum_size
+from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import ReplicaOwner, seed_of, slot_of, slot_set
 from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings

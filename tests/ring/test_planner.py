@@ -29,13 +29,11 @@ from microos.ring.planner import (
     PROBATION,
     REMOVAL_WINDOW,
     SETTLE_INTERVAL,
-    InSyncReport,
     RingCommandFinished,
-    RingMemberTable,
-    RingMemberView,
     RingPlanner,
 )
 from microos.ring.quorum import quorum_size
+from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOT_SET_BYTES, SLOTS, ReplicaOwner, slot_set, slots_in
 from microos.settings import RingSettings
 from tests.ring.log import Log, owner

@@ -6,7 +6,7 @@ import random
 
 from microos._base.types import BootId, Incarnation, NodeId
 from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
-from microos.ring.planner import RingMemberView
+from microos.ring.reports import RingMemberView
 from microos.ring.ring import SLOTS, ReplicaOwner
 from tests.ring.log import Log, owner
 from tests.ring.simulation import SETTINGS

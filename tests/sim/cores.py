@@ -25,7 +25,7 @@ from microos.raft.effects import ProposalAppended
 from microos.raft.entry import Configuration, ConfigurationChange, RaftEntry, SnapshotMark
 from microos.raft.messages import InstallSnapshot
 from microos.ring.core import StoreCore
-from microos.ring.planner import RingMemberView
+from microos.ring.reports import RingMemberView
 from microos.ring.ring import ReplicaOwner
 from microos.sync._machine import LockMachine
 from microos.testing._sim.clock import MachineClock

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._base.types import BootId, Incarnation
-from microos.ring.planner import RingMemberView
+from microos.ring.reports import RingMemberView
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.host import Host
 from tests.sim.swarm import StoreWorkloadConfig

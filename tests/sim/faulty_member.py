@@ -34,7 +34,7 @@ from microos.raft.messages import Message, pack_for_epoch
 from microos.raft.sessions import SystemCommand
 from microos.ring.core import StoreCore
 from microos.ring.messages import AnyRingRequest, AnyRingResponse, RingRequestBatch
-from microos.ring.planner import InSyncReport
+from microos.ring.reports import InSyncReport
 from microos.rpc.messages import Frame
 from tests.sim.fuzzer import MessageFuzzer, store_fields
 

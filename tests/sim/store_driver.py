@@ -25,7 +25,8 @@ from microos.kv._driver import StoreDriver
 from microos.ring.core import StoreCore
 from microos.ring.epochs import RingCommand, RingCommandResult
 from microos.ring.messages import AnyRingResponse, ReplicaCode, RingRequest
-from microos.ring.planner import InSyncReport, RingMemberTable, RingMemberView, RingPlanner
+from microos.ring.planner import RingPlanner
+from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import ReplicaOwner
 from microos.settings import KvSettings, RingSettings
 from microos.testing._sim.simulation import SECOND

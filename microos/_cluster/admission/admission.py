@@ -46,7 +46,6 @@ from microos._cluster.admission.registry import (
     RemoveMembers,
     RotateTrafficKey,
 )
-from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -357,7 +356,7 @@ class AdmissionController:
         log = self._log
         return (
             log.group.consensus.has_active_leader
-            if isinstance(log.group, MemberGroup)
+            if log.member_group is not None
             else log.has_leader
         )
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal
 
 import trio
 
@@ -16,25 +15,17 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.driver import RaftDriver
-from microos.gossip.members import MemberState
 from microos.raft.autopilot import (
     AutopilotInput,
     LeadershipTransfer,
-    MemberHealth,
     ReplicationStatus,
     common_cluster_version,
     next_action,
 )
 from microos.raft.entry import ConfigurationChange, LogCommand
+from microos.raft.health import MemberHealth
 from microos.raft.sessions import RaiseClusterVersion
 from microos.settings import RaftSettings
-
-STATES: dict[MemberState, Literal["alive", "suspect", "dead", "left"]] = {
-    MemberState.ALIVE: "alive",
-    MemberState.SUSPECT: "suspect",
-    MemberState.DEAD: "dead",
-    MemberState.LEFT: "left",
-}
 
 
 @dataclass(eq=False, repr=False, kw_only=True)

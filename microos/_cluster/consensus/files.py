@@ -12,7 +12,10 @@ and entries. Instead, the log files are quarantined and the node rejoins as a le
 ID. The old ID is later replaced in the Raft configuration.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -33,20 +36,22 @@ from microos._storage.files import (
     wrap_os_errors,
     write_small,
 )
-from microos._storage.snapshot import (
-    decode_snapshot,
-    encode_snapshot,
-    read_snapshot,
-    write_snapshot,
-)
-from microos._storage.wal import WriteAheadLog, archive_older_epoch
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberFile
-from microos.raft.bootstrap import InitialCluster
 from microos.raft.composite import CompositeMachine
-from microos.raft.entry import Configuration, HardState, PersistBatch, PersistToken, SnapshotMark
-from microos.raft.log import RaftLog
+from microos.raft.entry import (
+    Configuration,
+    HardState,
+    InitialCluster,
+    PersistBatch,
+    PersistToken,
+    SnapshotMark,
+)
 from microos.raft.machine import StateMachine
+
+if TYPE_CHECKING:
+    from microos._storage.wal import WriteAheadLog
+    from microos.raft.log import RaftLog
 
 CLUSTER_FILE = "cluster"
 """The name of the file that records which cluster this node belongs to."""
@@ -85,7 +90,7 @@ class NodeFiles:
         """Why the log was quarantined, or an empty string if it wasn't."""
 
     @classmethod
-    async def load(cls, runtime: Runtime, label: str) -> "NodeFiles":
+    async def load(cls, runtime: Runtime, label: str) -> NodeFiles:
         """Load this node's identity, creating one if necessary.
 
         Args:
@@ -155,6 +160,8 @@ class NodeFiles:
 
         This replaces any existing log, but preserves the node's current term and vote.
         """
+        from microos.raft.log import RaftLog
+
         log = await self.join(cluster)
         before = log.hard_state
         vote = before.vote if before.term >= mark.term else NodeId("")
@@ -168,6 +175,8 @@ class NodeFiles:
         The switch is atomic: after a crash, the node restarts in either the old epoch or the new
         one.
         """
+        from microos._storage.snapshot import encode_snapshot
+
         voters = (self.identity.node_id,)
         configuration = machines.configuration = Configuration(voters=voters)
         mark = SnapshotMark(machines.applied, Term(1), configuration, machines.time)
@@ -178,6 +187,10 @@ class NodeFiles:
 
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
         """Open the log, seeding it with a snapshot if this node is one of the initial voters."""
+        from microos._storage.snapshot import read_snapshot
+        from microos._storage.wal import WriteAheadLog, archive_older_epoch
+        from microos.raft.log import RaftLog
+
         if cluster.epoch > 1:
             await archive_older_epoch(self._disk, self.identity)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
@@ -198,6 +211,8 @@ class NodeFiles:
         self, wal: WriteAheadLog, hard_state: HardState, mark: SnapshotMark, state: Sequence[bytes]
     ) -> None:
         """Seed a log with a snapshot. On error, close it so that the caller can reopen it."""
+        from microos._storage.snapshot import write_snapshot
+
         try:
             await write_snapshot(self._disk, mark, state)
             await wal.write([PersistBatch(PersistToken(0, Term(1)), (), hard_state, mark)])
@@ -207,6 +222,8 @@ class NodeFiles:
 
     async def _first_state(self, cluster: InitialCluster) -> tuple[SnapshotMark, tuple[bytes, ...]]:
         """Return the snapshot that an initial voter's log starts from."""
+        from microos._storage.snapshot import decode_snapshot
+
         if cluster.epoch > 1:
             with wrap_os_errors(FIRST_STATE):
                 data = await read_file(self._disk, FIRST_STATE)

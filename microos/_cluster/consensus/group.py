@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from math import inf
-from typing import NamedTuple
 
 import trio
 
@@ -28,7 +27,7 @@ from microos._cluster.consensus.snapshots import SnapshotTransfers
 from microos._cluster.consensus.storage import RaftStorage, StorageStatus
 from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.local_node import LocalNode
-from microos._cluster.statistics import QueueStatistics
+from microos._cluster.statistics import QueueStatistics, RaftStatus
 from microos._security.access import AccessDenied
 from microos.errors import NoQuorumError
 from microos.raft.composite import CompositeMachine
@@ -40,16 +39,6 @@ from microos.raft.diagnostics import (
     RaftDiagnostic,
 )
 from microos.raft.entry import Configuration
-
-
-class RaftStatus(NamedTuple):
-    """A node's Raft role and log position, as reported in its statistics."""
-
-    role: str
-    term: int
-    commit_index: int
-    applied_index: int
-    last_index: int
 
 
 class MemberGroup:

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from microos._base.codec import encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.session import NodeSession
 from microos._cluster.local_node import LocalNode
@@ -27,6 +26,9 @@ from microos.errors import NoQuorumError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.machine import TypedMachine
 from microos.raft.quorum import failure_tolerance
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.group import MemberGroup
 
 C = TypeVar("C")
 R = TypeVar("R")
@@ -163,9 +165,9 @@ class ReplicatedLog:
                 replica of the Raft log.
         """
         group = await self.wait_joined(deadline)
-        if isinstance(group, MemberGroup):
+        if not isinstance(group, ClientGroup):
             await group.barrier(deadline)
-        if not isinstance(group, MemberGroup) or group is not self.group:
+        if isinstance(group, ClientGroup) or group is not self.group:
             raise NoQuorumError("no replica of the Raft log is available")
 
     async def wait_joined(self, deadline: float) -> MemberGroup | ClientGroup:
@@ -190,7 +192,7 @@ class ReplicatedLog:
     async def wait_member(self, deadline: float) -> MemberGroup:
         """Like `wait_joined`, but raise `UnavailableError` if this node has no log replica."""
         group = await self.wait_joined(deadline)
-        if not isinstance(group, MemberGroup):
+        if isinstance(group, ClientGroup):
             others = ", ".join(map(self._members.gossip.name_of, self._members.with_log()))
             advice = (
                 f"use one of these nodes: {others}"
@@ -238,11 +240,15 @@ class ReplicatedLog:
         """The Raft configuration as applied on this node, which is empty until the node joins."""
         return self.group.machines.configuration if self.group is not None else _NO_MEMBERS
 
+    @property
+    def member_group(self) -> MemberGroup | None:
+        """The group, if this node stores a log replica."""
+        return None if isinstance(self.group, ClientGroup) else self.group
+
     def progress(self) -> tuple[int, int]:
         """Return the last applied index and the bytes received of any incoming snapshot."""
-        if not isinstance(self.group, MemberGroup):
-            return 0, 0
-        return self.group.machines.applied, self.group.snapshots.received
+        group = self.member_group
+        return (0, 0) if group is None else (group.machines.applied, group.snapshots.received)
 
     def digest(self) -> tuple[int, int] | None:
         """Return the applied index and a digest of all state machines, or None before joining.

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 
 from microos._base.types import NodeId
 from microos.gossip.members import GossipMember, MemberState, SavedMember
-from microos.raft.autopilot import MemberHealth
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import Configuration
+from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance
 
 

@@ -55,10 +55,9 @@ from microos._cluster.consensus.feed import (
     decode_index,
     decode_vacancy,
 )
-from microos._cluster.consensus.group import RaftStatus
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
-from microos._cluster.statistics import QueueStatistics
+from microos._cluster.statistics import QueueStatistics, RaftStatus
 from microos.errors import (
     MicroosError,
     NoQuorumError,

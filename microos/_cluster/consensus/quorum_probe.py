@@ -27,7 +27,6 @@ from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.peer import DeferredResponder
-from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -93,8 +92,8 @@ class QuorumProbe:
         )
 
     def _counts_on(self, node_id: NodeId) -> bool:
-        group = self._log.group
-        if not (isinstance(group, MemberGroup) and group.leads()):
+        group = self._log.member_group
+        if group is None or not group.leads():
             return False
         latest = group.consensus.raft.configuration
         if node_id not in latest.learners:

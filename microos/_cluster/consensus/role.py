@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import trio
@@ -27,12 +27,10 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.disk_retry import retry_while_full
 from microos._cluster.consensus.feed import FeedSnapshotChunk
 from microos._cluster.consensus.files import OpenLog, replay
-from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SUBMIT
-from microos._cluster.consensus.streamer import StateStreamer
 from microos._cluster.diagnostics import (
     ClusterEstablished,
     DiskFull,
@@ -47,10 +45,12 @@ from microos._cluster.readiness import NodeReadiness
 from microos._cluster.shutdown.sequence import ShutdownSequence
 from microos._net.wire import Channel
 from microos.errors import MicroosError, StorageError
-from microos.raft.autopilot import log_holders
-from microos.raft.bootstrap import InitialCluster
 from microos.raft.composite import SYSTEM, CompositeMachine, MachineRestored
 from microos.raft.configuration import voters as all_voters
+from microos.raft.entry import InitialCluster
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.group import MemberGroup
 
 HAS_VACANCY = "microos.place"
 """The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
@@ -66,7 +66,7 @@ CATALOG_POLL_INTERVAL = 0.01
 
 _decode_bool: Decoder[bool] = Decoder(bool)
 
-G = TypeVar("G", bound=MemberGroup | ClientGroup | None)
+G = TypeVar("G", bound="MemberGroup | ClientGroup | None")
 
 Replayed = tuple[OpenLog, CompositeMachine]
 """A Raft log, and the state machines with all of its committed entries applied."""
@@ -99,6 +99,8 @@ class RaftRole:
         parts.machines.handlers[SYSTEM] = self._session_event
         parts.members.on_change(self._members_changed)
         if not local.never_holds_log:
+            from microos._cluster.consensus.streamer import StateStreamer
+
             self._random = local.runtime.random("place")
             self._streamer = StateStreamer(local, calls, log, parts.machines)
             shutdown.on_stop(lambda deadline: self._streamer.end())
@@ -132,9 +134,9 @@ class RaftRole:
         receivers.clear()
         if group is not None:
             receivers[Channel.SESSION] = group.sessions.receive
-        if isinstance(group, MemberGroup):
-            receivers[Channel.RAFT] = group.consensus.inbox.receive
-            receivers[Channel.SNAPSHOT] = group.snapshots.receive
+        if (member := self._log.member_group) is not None:
+            receivers[Channel.RAFT] = member.consensus.inbox.receive
+            receivers[Channel.SNAPSHOT] = member.snapshots.receive
         return group
 
     # Running with a log replica.
@@ -178,6 +180,8 @@ class RaftRole:
         return await self._open(open_next)
 
     def _enter_group(self, log: OpenLog, machines: CompositeMachine) -> MemberGroup:
+        from microos._cluster.consensus.group import MemberGroup
+
         identity, earlier = self._local.files.identity, self._log.group
         if earlier is None:
             self._telemetry.emit("node", ClusterEstablished(identity.cluster.hex(), identity.epoch))
@@ -212,6 +216,8 @@ class RaftRole:
                     return
 
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
+        from microos.raft.autopilot import log_holders
+
         group = await self._log.wait_member(call.deadline)
         # A partitioned member may have a stale configuration.
         await group.barrier(call.deadline)

@@ -24,9 +24,9 @@ from microos.raft.bootstrap import (
     Bootstrap,
     BootstrapMessage,
     BootstrapState,
-    InitialCluster,
     decode_bootstrap_message,
 )
+from microos.raft.entry import InitialCluster
 
 FILE = "founding"
 

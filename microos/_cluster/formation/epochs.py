@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -17,7 +18,6 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Term
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.files import OpenLog
-from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
 from microos._cluster.consensus.parts import GroupParts
@@ -25,9 +25,11 @@ from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.statistics import names_of
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UncertainError
-from microos.raft.bootstrap import InitialCluster
 from microos.raft.configuration import voters as all_voters
-from microos.raft.entry import SnapshotMark
+from microos.raft.entry import InitialCluster, SnapshotMark
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.group import MemberGroup
 
 CONFIRM = "microos.epoch"
 """The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""

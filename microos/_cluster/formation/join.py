@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -20,7 +21,6 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.types import Address, NodeId
 from microos._cluster.diagnostics import DiskFull, DiskWritable
-from microos._cluster.formation.bootstrap import Bootstrapper, read_state
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.seeds import SeedResolver
@@ -29,13 +29,11 @@ from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
 from microos.gossip.members import MemberState
-from microos.raft.bootstrap import (
-    AcceptorsDiffer,
-    Bootstrap,
-    BootstrapState,
-    InitialCluster,
-    single_node_cluster,
-)
+from microos.raft.entry import InitialCluster
+
+if TYPE_CHECKING:
+    from microos._cluster.formation.bootstrap import Bootstrapper
+    from microos.raft.bootstrap import BootstrapState
 
 STATE_CLUSTER = 1
 """The gossip user state in which a member announces its `InitialCluster`, minus the voters."""
@@ -101,6 +99,8 @@ class ClusterFinder:
         Args:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
+        from microos._cluster.formation.bootstrap import read_state
+        from microos.raft.bootstrap import AcceptorsDiffer, single_node_cluster
 
         def on_diagnostic(diagnostic: object) -> None:
             if isinstance(diagnostic, DiskFull | DiskWritable):
@@ -139,6 +139,9 @@ class ClusterFinder:
         state: BootstrapState | None,
         on_diagnostic: Callable[[object], None],
     ) -> InitialCluster:
+        from microos._cluster.formation.bootstrap import Bootstrapper
+        from microos.raft.bootstrap import Bootstrap
+
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
             core=Bootstrap(

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
+from typing import TYPE_CHECKING
 
 from microos._base import limits
 from microos._base.types import Address, NodeId
-from microos._cluster.admission.keys import ClusterKeys
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import HealthAnnouncer, health_of
 from microos._cluster.membership.ring_membership import RingMembership
 from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
+
+if TYPE_CHECKING:
+    from microos._cluster.admission.keys import ClusterKeys
 
 THROTTLE_ABOVE = 50
 """The cluster size above which membership change notifications are throttled.

@@ -17,7 +17,7 @@ from microos.raft.composite import MachineRestored
 from microos.raft.diagnostics import BecameLeader, LeaderChanged
 from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost
 from microos.ring.epochs import RingState
-from microos.ring.planner import InSyncReport
+from microos.ring.reports import InSyncReport
 from microos.ring.ring import ReplicaOwner, Ring
 
 TIMEOUT = 5.0

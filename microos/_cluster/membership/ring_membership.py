@@ -19,14 +19,13 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
-from microos._cluster.consensus.autopilot import STATES
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import OBSERVER, GossipMember, MemberState
-from microos.raft.autopilot import MemberHealth
+from microos.raft.health import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
-from microos.ring.planner import RingMemberTable, RingMemberView
+from microos.ring.reports import RingMemberTable, RingMemberView
 from microos.settings import RingSettings
 
 STATE_RING = 2
@@ -34,6 +33,13 @@ STATE_RING = 2
 
 Departure = Literal["", "stop", "leave"]
 """A node's departure mode: `stop` if it will return with its data, or `leave` if it won't."""
+
+STATES: dict[MemberState, Literal["alive", "suspect", "dead", "left"]] = {
+    MemberState.ALIVE: "alive",
+    MemberState.SUSPECT: "suspect",
+    MemberState.DEAD: "dead",
+    MemberState.LEFT: "left",
+}
 
 
 class RingAdvert(msgspec.Struct, frozen=True, array_like=True):

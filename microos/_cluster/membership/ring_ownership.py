@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -40,9 +41,12 @@ from microos.ring.epochs import (
     encode_state,
 )
 from microos.ring.placement import PlacementCache
-from microos.ring.planner import InSyncReport, RingCommandFinished, RingMemberTable, RingPlanner
+from microos.ring.reports import InSyncReport, RingMemberTable
 from microos.ring.ring import Ring
 from microos.settings import RingSettings
+
+if TYPE_CHECKING:
+    from microos.ring.planner import RingPlanner
 
 NUMBER = 5
 
@@ -169,6 +173,8 @@ class OwnershipProposer:
 
     async def run(self) -> None:
         """Run the planner on the leader after each change, and at least once per second."""
+        from microos.ring.planner import RingPlanner
+
         while True:
             self._notified = trio.Event()
             if not self.leads():
@@ -184,6 +190,8 @@ class OwnershipProposer:
 
     async def _plan(self, planner: RingPlanner) -> bool:
         """Submit the planner's next command, and return whether there was one."""
+        from microos.ring.planner import RingCommandFinished
+
         now = self.clock.now()
         planner.receive(self.state(), now)
         planner.receive(self.seen(), now)

@@ -25,8 +25,8 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import names_of
-from microos.raft.autopilot import MemberHealth
 from microos.raft.configuration import is_voter, voters
+from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance
 
 STOP_TIMEOUT = 5.0

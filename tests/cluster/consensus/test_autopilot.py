@@ -14,8 +14,8 @@ from microos._base.clock import SystemClock
 from microos._base.types import NodeId
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.driver import RaftDriver
-from microos.raft.autopilot import MemberHealth
 from microos.raft.entry import Configuration, ConfigurationChange
+from microos.raft.health import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.settings import Settings
 

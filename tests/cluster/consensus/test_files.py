@@ -14,8 +14,7 @@ from microos._cluster.consensus.files import NodeFiles
 from microos._cluster.runtime import Runtime
 from microos._storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError
-from microos.raft.bootstrap import InitialCluster
-from microos.raft.entry import Configuration, SnapshotMark
+from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
 
 
 async def test_each_failed_attempt_to_create_a_log_closes_its_files(

@@ -18,13 +18,8 @@ from microos._net.wire import Channel
 from microos._storage.files import read_small
 from microos._storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError
-from microos.raft.bootstrap import (
-    Bootstrap,
-    BootstrapPrepare,
-    BootstrapState,
-    InitialCluster,
-    PaxosBallot,
-)
+from microos.raft.bootstrap import Bootstrap, BootstrapPrepare, BootstrapState, PaxosBallot
+from microos.raft.entry import InitialCluster
 from microos.settings import Settings
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules

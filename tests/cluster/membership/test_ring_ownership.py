@@ -28,7 +28,7 @@ from microos.ring.epochs import (
     RingState,
     SettleSlots,
 )
-from microos.ring.planner import InSyncReport, RingMemberTable, RingMemberView
+from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOTS, Ring, slot_set
 from microos.settings import RingSettings
 from tests.ring.log import owner, proposal
