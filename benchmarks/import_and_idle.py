@@ -7,8 +7,14 @@
 | `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten | 60 ms |
 | `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported | 100 ms |
 | `import.asyncio_over_trio_mb` | the memory that this adds, best of ten | 10 MB |
+| `client.asyncio_ms` | time until a client of three daemons is ready, best of ten | 100 ms |
+| `client.asyncio_mb` | the memory that this adds | 10 MB |
+| `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` | 100 ms, 10 MB |
 | `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node | 1% of a core |
 | `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
+
+The baseline is a process that has imported trio and, except for threads, asyncio. A client loads
+the store and several other features on first use, so `detail` also gives the totals after one read.
 
 These claims have no peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
@@ -60,6 +66,41 @@ async def main():
 """A script that opens an in-memory solo node after trio has already been imported."""
 
 
+CONNECTING = """
+import os, sys, time, trio
+{prelude}
+def memory():
+    with open("/proc/self/statm") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+def report():
+    print((time.perf_counter() - began) * 1000, memory() - memory_before)
+memory_before, began = memory(), time.perf_counter()
+import {module}
+{async_}def main():
+    settings = microos.Settings(cluster=sys.argv[1], seeds=tuple(sys.argv[2:]))
+    {async_}with {module}.open(client=True, settings=settings) as node:
+        {await_}node.wait_ready(10)
+        report()
+        {await_}node.kv.bucket("carts").get("ann")
+        report()
+{run}(main())
+"""
+"""A script that connects a client to running daemons, and then reads one key."""
+
+CLIENTS = {
+    "asyncio": CONNECTING.format(
+        prelude="import asyncio",
+        module="microos.aio",
+        async_="async ",
+        await_="await ",
+        run="asyncio.run",
+    ),
+    "threads": CONNECTING.format(
+        prelude="", module="microos.blocking", async_="", await_="", run=""
+    ),
+}
+
+
 class Measurement(msgspec.Struct, frozen=True):
     """The measurement for one claim, and its budget."""
 
@@ -83,23 +124,7 @@ def measure_opening() -> list[Measurement]:
 
 def _opened(claim: str, budget: float, **program: str) -> tuple[Measurement, Measurement]:
     """Measure the time and memory that opening a node takes."""
-    imports, opens, memories, trios = [], [], [], []
-    with tempfile.TemporaryDirectory() as cache:
-        # The first run compiles the bytecode, as installation would, so it is never the best.
-        environment = {**os.environ, "PYTHONPYCACHEPREFIX": cache}
-        environment.pop("PYTHONDONTWRITEBYTECODE", None)
-        for _ in range(TRIES):
-            output = subprocess.run(
-                [sys.executable, "-c", OPENING.format(**program)],
-                env=environment,
-                capture_output=True,
-                text=True,
-                check=True,
-            ).stdout.split()
-            imports.append(float(output[0]))
-            opens.append(float(output[1]))
-            memories.append(float(output[2]))
-            trios.append(float(output[3]))
+    imports, opens, memories, trios = _run_repeatedly(OPENING.format(**program))
     detail = f"{min(imports):.1f} ms of it in imports; trio itself takes {min(trios):.1f} ms"
     return (
         Measurement(f"{claim}_ms", min(opens), budget, "ms", detail),
@@ -107,6 +132,37 @@ def _opened(claim: str, budget: float, **program: str) -> tuple[Measurement, Mea
             f"{claim}_mb", min(memories), 10.0, "MB", f"worst of {TRIES}: {max(memories):.1f}"
         ),
     )
+
+
+def measure_clients() -> list[Measurement]:
+    """Measure the time and memory that a client needs until it is ready."""
+    found = []
+    with (
+        tempfile.TemporaryDirectory(prefix="microos-bench-") as folder,
+        Processes(Path(folder)) as nodes,
+    ):
+        seeds = [str(node.address) for node in nodes.form(3)]
+        for name, script in CLIENTS.items():
+            ms, mb, read_ms, read_mb = map(min, _run_repeatedly(script, nodes.cluster, *seeds))
+            found += [
+                Measurement(f"client.{name}_ms", ms, 100.0, "ms", f"{read_ms:.1f} after a read"),
+                Measurement(f"client.{name}_mb", mb, 10.0, "MB", f"{read_mb:.1f} after a read"),
+            ]
+    return found
+
+
+def _run_repeatedly(script: str, *arguments: str) -> list[tuple[float, ...]]:
+    """Run a script in fresh interpreters, and return the samples of each number that it prints."""
+    with tempfile.TemporaryDirectory() as cache:
+        environment = {**os.environ, "PYTHONPYCACHEPREFIX": cache}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        command = [sys.executable, "-c", script, *arguments]
+        outputs = [
+            subprocess.check_output(command, env=environment, text=True) for _ in range(1 + TRIES)
+        ]
+    # The first run compiles the bytecode, as installation would. It must not count, because the
+    # memory that the compiler frees before the baseline is taken hides part of the growth.
+    return list(zip(*(map(float, output.split()) for output in outputs[1:]), strict=True))
 
 
 def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Measurement]:
@@ -195,7 +251,11 @@ def main() -> int:
     def report(line: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
-    measurements = [*measure_opening(), *measure_idle(10.0 if options.quick else 30.0, report)]
+    measurements = [
+        *measure_opening(),
+        *measure_clients(),
+        *measure_idle(10.0 if options.quick else 30.0, report),
+    ]
     text = f"{about}\n\n{table(measurements)}\n"
     print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
     if options.save:

@@ -28,9 +28,9 @@ from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
-from microos.log._file import DAY, RotatingLogFile
+from microos.log._file import RotatingLogFile
 from microos.log._formats import NODE_LOGGER, ConsoleFormatter, EcsFormatter
-from microos.log._output import LogOutput, StandardStream, install, log_node_event, uninstall
+from microos.log._output import DAY, LogOutput, StandardStream, install, log_node_event, uninstall
 from microos.settings import _PRESETS, Settings
 
 LOG_FILE = "log.json"

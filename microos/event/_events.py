@@ -31,6 +31,7 @@ from microos.event._consumer import DeadLetter
 from microos.event._group_machine import ConsumerGroup, DeleteGroup, GroupMachine
 from microos.event._log import EventLog
 from microos.event._machine import Retention, SetRetention
+from microos.event._publisher import EventPublisher
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_REASON,
@@ -43,6 +44,7 @@ from microos.event._record import (
     original_id,
     packed_value,
 )
+from microos.event._remote import RemoteLog
 from microos.event._store import READ_WAIT, EventPage, EventStore, in_batches
 from microos.event._subscriber import ConsumerGroups
 from microos.event._topic import (
@@ -818,15 +820,11 @@ class _PageIterator:
 
 
 def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
-    # Import lazily, because most nodes use the local event log and never need these modules.
     if kernel.settings.event.backend:
-        from microos.event._redis import RedisLog
+        from microos.event._redis import RedisLog  # Most nodes use the cluster's own event log.
 
         return RedisLog(kernel)
     if log is None:
-        from microos.event._publisher import EventPublisher
-        from microos.event._remote import RemoteLog
-
         return RemoteLog(kernel, EventPublisher(kernel))
     return log
 
