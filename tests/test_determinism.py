@@ -34,6 +34,13 @@ EXEMPT = {
     "rpc/reassembly.py": ("_raise_malloc_thresholds", "affects only the C allocator"),
     "_base/forks.py": ("*", "real processes"),
     "_portal/": ("*", "real threads; the simulator has its own adapters"),
+    "_cluster/data_path/event_loop.py": (
+        "*",
+        "asyncio's loop; the simulator uses a trio scheduler",
+    ),
+    "_cluster/data_path/threads.py": ("*", "real threads and sockets"),
+    "router/_view.py": ("*", "a lock between threads; uncontended in the simulator"),
+    "_telemetry/durations.py": ("*", "a lock between threads; uncontended in the simulator"),
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
     "event/_redis.py": ("*", "clients of real servers"),

@@ -71,11 +71,14 @@ class _Caller(threading.local):
     """The front end of the proxy whose method is currently executing in this thread."""
 
 
-_caller = _Caller()
+calling = _Caller()
 
 
 def in_caller(function: F) -> F:
-    """Mark a coroutine function that runs in the caller's thread. It may only await `in_node`."""
+    """Mark a coroutine function that runs in the caller's thread.
+
+    It may only await `in_node` and `DataPaths.run`.
+    """
     _in_caller.add(id(function.__code__))
     return function
 
@@ -89,16 +92,21 @@ def call_with_front_end(
     front_end: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
 ) -> R:
     """Call a function in this thread, routing its `in_node` calls through `front_end`."""
-    previous, _caller.front_end = _caller.front_end, front_end
+    previous, calling.front_end = calling.front_end, front_end
     try:
         return function(*arguments, **options)
     finally:
-        _caller.front_end = previous
+        calling.front_end = previous
 
 
 def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
-    """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`."""
-    return call if _caller.front_end is None else _hand_to_front_end(call)
+    """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`.
+
+    If `call` is marked with `in_caller` too, it stays in the calling thread.
+    """
+    if calling.front_end is None or id(call.cr_code) in _in_caller:  # type: ignore[attr-defined]
+        return call
+    return _hand_to_front_end(call)
 
 
 @coroutine
@@ -108,10 +116,10 @@ def _hand_to_front_end(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
 
 def in_node_now(function: Callable[[], object]) -> None:
     """Run a short function in the node's thread, and block until it has returned."""
-    if _caller.front_end is None:
+    if calling.front_end is None:
         function()
     else:
-        _caller.front_end.run_now(function)
+        calling.front_end.run_now(function)
 
 
 async def run_inline(function: Callable[[], R]) -> R:
@@ -121,4 +129,4 @@ async def run_inline(function: Callable[[], R]) -> R:
 
 def caller_executor() -> Executor:
     """Return the executor for the calling application's callbacks."""
-    return run_inline if _caller.front_end is None else _caller.front_end.run_function
+    return run_inline if calling.front_end is None else calling.front_end.run_function

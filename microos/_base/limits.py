@@ -80,6 +80,15 @@ HANDSHAKES_MAX = 256
 At the limit, the oldest connection from the source with the most pending handshakes is closed.
 """
 
+DATA_CONNECTIONS_MAX = 384
+"""The maximum number of data connections, in addition to `LINKS_MAX`. Further calls use links."""
+
+THREAD_PATHS_MAX = 8
+"""How many threads can run calls and store operations themselves. Others use the portal."""
+
+DATA_CONNECTIONS_PER_PEER = 4 * (THREAD_PATHS_MAX + 1)
+"""The share of one peer: two connections per data path, in each direction."""
+
 DESCRIPTORS_RESERVED = 64
 """File descriptors that inbound connections can't use, so that the node can still open files."""
 

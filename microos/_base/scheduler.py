@@ -67,6 +67,10 @@ class Scheduler(Clock, Protocol):
 
     waiter: Callable[[], Waiter[Any]]
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the loop has stopped for good. Thread-safe."""
+
     def timeout_at(self, at: float) -> AbstractContextManager[Any]:
         """Return a `Cancellable` context manager that cancels its block at `at`."""
 
@@ -95,6 +99,10 @@ class TrioScheduler:
         """The nursery for the tasks of data connections, or None unless `run` is active."""
         self._soon: list[Callable[[], object]] = []
         self._has_work = trio.Event()
+
+    @property
+    def is_closed(self) -> bool:
+        return self.nursery is None
 
     def call_soon(self, function: Callable[[], object]) -> None:
         self._soon.append(function)

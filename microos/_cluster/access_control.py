@@ -7,20 +7,24 @@ from contextlib import AbstractContextManager
 from microos._base import limits
 from microos._base.scopes import CancelScopes
 from microos._cluster.local_node import LocalNode
+from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
+from microos._portal.portal import REPORT_WAIT
 from microos._security.access import AccessDenied, Authorizer
 
 
 class AccessControl:
     """Records denied requests, and interrupts waits when the policy changes."""
 
-    def __init__(self, local: LocalNode, telemetry: NodeTelemetry) -> None:
+    def __init__(self, local: LocalNode, tasks: NodeTasks, telemetry: NodeTelemetry) -> None:
         self._runtime = local.runtime
         self._telemetry = telemetry
         self._waits = CancelScopes()
         self.denials: dict[AccessDenied, tuple[int, float]] = {}
         """The count and the latest Unix time of each distinct denial, whether enforced or not."""
-        self.policy = Authorizer(local.service, self.report_denial)
+        self.policy = Authorizer(
+            local.service, tasks.portal.marshal(self.report_denial, REPORT_WAIT)
+        )
         self.policy.on_change.append(self._waits.cancel)
 
     def report_denial(self, denial: AccessDenied) -> None:

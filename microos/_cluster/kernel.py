@@ -6,6 +6,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     telemetry   events, metrics, spans           machines   replicated state machines
     calls       RPC in both directions           log        commands, read barriers, sessions
     access      the authorization policy         ring       key ownership
+    paths       data paths outside this thread
     readiness   why the node isn't ready         shutdown   draining and handovers
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
@@ -63,7 +64,7 @@ class Kernel:
         self.tasks = tasks = NodeTasks(runtime)
         self.telemetry = telemetry = NodeTelemetry(local, tasks)
         self.machines = MachineRegistry(telemetry)
-        self.access_control = AccessControl(local, telemetry)
+        self.access_control = AccessControl(local, tasks, telemetry)
         self.access = self.access_control.policy
 
         keys = None
@@ -75,6 +76,7 @@ class Kernel:
         """The keyring that encrypts stored values, or None if the cluster has no secret."""
         self.transport = transport = NodeTransport(local, tasks, telemetry, keys)
         self.calls = calls = transport.calls
+        self.paths = transport.paths
         self.members = members = MemberDirectory(local, transport.gossip, keys)
         self.finder = finder = ClusterFinder(local, transport, members)
 
@@ -145,6 +147,7 @@ class Kernel:
     def close(self) -> None:
         """Close the sockets and the span recorder, once all of the node's tasks have exited."""
         self.log.is_closed = True
+        self.paths.close()
         self.telemetry.recorder.close()
         for listener in self.local.listeners:
             listener.close()
@@ -192,7 +195,7 @@ class Kernel:
         yield from self.telemetry.queues()
         yield from self.members.gossip.queues()
         yield from link_queues(self.transport.links.outboxes(), self.members.all())
-        yield from self.calls.queues()
+        yield from self.calls.queues([path.calls for path in list(self.paths.open)])
         if self.finder.bootstrapper is not None:
             yield from self.finder.bootstrapper.queues()
         if self.log.group is not None:

@@ -53,6 +53,8 @@ class Runtime(msgspec.Struct, frozen=True):
     loop: LoopMonitor = msgspec.field(default_factory=LoopMonitor)
     """Monitors the application's event loop."""
 
+    simulates_data_path: bool = False
+    """Whether to run an application's data path in the node's own loop, as the simulator does."""
     is_shared: bool = False
     """Whether a sibling worker takes over `disk` after this node exits, even without `data_dir`."""
 

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from microos._cluster.runtime import Runtime
+from microos._portal.portal import Portal
 
 
 class NodeTasks:
@@ -14,6 +15,8 @@ class NodeTasks:
 
     def __init__(self, runtime: Runtime) -> None:
         self._counters = runtime.counters
+        self.portal = Portal(self.spawn)
+        """Lets other threads start work in the node's thread."""
         self._nursery: trio.Nursery | None = None
         self._on_start: list[Callable[[], Awaitable[None]]] | None = []
 

@@ -16,6 +16,7 @@ from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, NodeId
 from microos._cluster.calls.driver import CallDriver
+from microos._cluster.data_path.paths import DataPaths
 from microos._cluster.diagnostics import OtherClusterRejected
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
@@ -83,6 +84,7 @@ class NodeTransport:
         )
         self.calls.open(local.node_id, local.service)
         self.links: LinkManager = self._create_links()
+        self.paths = DataPaths(local, tasks, telemetry, self.calls, self.links)
         self.gossip: GossipDriver = self._create_gossip()
 
     def _create_links(self) -> LinkManager:
@@ -222,7 +224,7 @@ class NodeTransport:
     def _on_gossip_diagnostic(self, diagnostic: object) -> None:
         match diagnostic:
             case MemberDied():
-                self.calls.died(diagnostic.node_id)
+                self.paths.died(diagnostic.node_id)
             case MemberJoined() | MemberRestarted() | MemberRefuted():
                 self.links.reset_backoff(diagnostic.node_id)
         self._telemetry.emit("gossip", diagnostic)

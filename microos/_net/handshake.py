@@ -27,6 +27,8 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 | 1 | UseLink | – |
 | 2 | AdmissionRequest | member, token |
 | 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
+| 4 | UseData | endpoint |
+| 5 | DataAccepted | loop endpoints |
 | 9 | LinkProbe | number |
 | 10 | LinkAck | number |
 | 12 | Bye | reason |
@@ -81,6 +83,20 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Tells the acceptor that the dialer will use this connection as the link."""
+
+
+class UseData(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Replaces `UseLink` to open a data connection (`data_connection.py`)."""
+
+    endpoint: Annotated[str, msgspec.Meta(max_length=limits.ENDPOINT_LENGTH)]
+    """The endpoint that the dialer wants to call, which decides who serves the connection."""
+
+
+class DataAccepted(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Accepts a data connection."""
+
+    loop_endpoints: tuple[str, ...]
+    """The endpoints that the application's event loop serves. The node's thread serves the rest."""
 
 
 class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
@@ -144,7 +160,17 @@ class Bye(msgspec.Struct, frozen=True, array_like=True, tag=12):
     reason: _Reason
 
 
-LinkMessage = Hello | UseLink | AdmissionRequest | AdmissionResponse | LinkProbe | LinkAck | Bye
+LinkMessage = (
+    Hello
+    | UseLink
+    | UseData
+    | DataAccepted
+    | AdmissionRequest
+    | AdmissionResponse
+    | LinkProbe
+    | LinkAck
+    | Bye
+)
 
 decode_link_message: Decoder[LinkMessage] = Decoder(LinkMessage)
 
@@ -170,6 +196,8 @@ class HandshakeConnection:
         """The service name in the peer's certificate, or its node name if it has no service."""
         self.certified_key = b""
         """The public key in the peer's certificate."""
+        self.is_handed_over = False
+        """Whether the stream now belongs to a data connection."""
         self.reader = FrameReader()
         self._frames: deque[tuple[Channel, bytes]] = deque()
 

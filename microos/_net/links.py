@@ -30,6 +30,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net import wire
+from microos._net.data_connection import DataConnections
 from microos._net.diagnostics import (
     DialFailed,
     DialResult,
@@ -45,6 +46,7 @@ from microos._net.handshake import (
     HandshakeConnection,
     Hello,
     LinkMessage,
+    UseData,
     UseLink,
     exchange_hellos,
     is_valid_address,
@@ -147,6 +149,7 @@ class LinkManager:
         self._exhausted_until = 0.0
         """File descriptor exhaustion isn't reported again before this time."""
         self.counters: Counter[str] = Counter()
+        self.data = DataConnections(self)
 
     # Public operations.
 
@@ -252,6 +255,7 @@ class LinkManager:
         Args:
             reason: A short identifier consisting of lowercase letters and underscores.
         """
+        self.data.link_lost(node_id, linger=False)
         peer = self._peers.get(node_id)
         if peer is None or peer.link is None:
             return
@@ -284,10 +288,10 @@ class LinkManager:
         for link in list(self._live):
             link.abort()
 
-    def is_linked(self, node_id: NodeId) -> bool:
-        """Return whether there is a link to a node."""
+    def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool:
+        """Return whether there is a link to a node or, if `boot` is given, to that process."""
         peer = self._peers.get(node_id)
-        return peer is not None and peer.link is not None
+        return peer is not None and peer.link is not None and boot in (None, peer.link.boot)
 
     def outboxes(self) -> dict[NodeId, FrameQueue]:
         """Return the outbox of every connected peer, keyed by node ID."""
@@ -314,6 +318,7 @@ class LinkManager:
                     self._nursery = None
         finally:
             self._peers.clear()
+            self.data.close_all()
             for connection in list(self._open):
                 self._drop(connection)
 
@@ -438,14 +443,16 @@ class LinkManager:
         hello = await connection.message()
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
-        rejection = self._rejection_reason(hello, connection)
+        rejection = self.rejection_reason(hello, connection)
         if rejection and rejection not in MUTUAL_REJECTIONS:
             return None, preface + link_frame(Bye(rejection))
         await connection.stream.send_all(preface + link_frame(self.me()))
         response = await connection.message()
         if isinstance(response, Bye):
             return None, b""  # The dialer was only probing the address.
-        if not isinstance(response, UseLink):
+        if isinstance(response, UseData) and not (rejection or self._leaving):
+            return None, await self.data.accept(connection, hello, response.endpoint)
+        if not isinstance(response, UseLink | UseData):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
         if rejection or self._leaving:
             return None, link_frame(Bye(rejection or "leave"))
@@ -537,7 +544,7 @@ class LinkManager:
     ) -> DialResult:
         """Promote an outbound connection to the link, or close it with `Bye`."""
         outcome, bye_reason = "ok", ""
-        rejection = self._rejection_reason(hello, connection)
+        rejection = self.rejection_reason(hello, connection)
         if not rejection and node_id is not None and hello.node_id != node_id:
             rejection = "other"
         peer = self._peers.get(hello.node_id)
@@ -569,7 +576,7 @@ class LinkManager:
 
     # Helpers shared by inbound and outbound connections.
 
-    def _rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
+    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str:
         """Return the reason to reject a `Hello`, or "" to accept it."""
         me = self.me()
         if hello.label != me.label:
@@ -620,6 +627,7 @@ class LinkManager:
         ended = peer.add_link(link)
         if ended is not None:
             self.counters["links.lost"] += 1
+            self.data.link_lost(ended.node_id, linger=False)
             self.on_diagnostic(LinkLost(ended.node_id, ended.boot, clean=False))
         if is_first or ended is not None:
             self.on_diagnostic(
@@ -704,6 +712,7 @@ class LinkManager:
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += not link.is_clean
         self._drop_outbox(peer)
+        self.data.link_lost(link.node_id, linger=link.is_clean)
         self.on_diagnostic(LinkLost(link.node_id, link.boot, link.is_clean))
 
     def _peer(self, node_id: NodeId) -> Peer:
@@ -731,7 +740,8 @@ class LinkManager:
         """Stop tracking a connection, and reset it if it is still open. Idempotent."""
         self._open.pop(connection, None)
         self._handshakes.pop(connection, None)
-        connection.stream.abort()
+        if not connection.is_handed_over:
+            connection.stream.abort()
 
     def _is_full(self) -> bool:
         return len(self._open) + self._dialing >= limits.LINKS_MAX

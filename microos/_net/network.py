@@ -41,7 +41,7 @@ class ByteStream(Protocol):
 
     peer: Address
 
-    async def send_all(self, data: bytes) -> None:
+    async def send_all(self, data: Buffer) -> None:
         """Send all of `data`.
 
         Raises:
@@ -50,13 +50,12 @@ class ByteStream(Protocol):
         """
 
     can_send_nowait: bool
-    """Whether `send_nowait` may be called.
+    """Whether the stream has passed everything that `send_nowait` accepted on to the socket.
 
-    If this is False after a call to `send_nowait`, the caller must flush the stream with
-    `send_all`, even if there is no more data to send.
+    If not, the caller must flush it with `send_all` or `send_nowait`, even without more data.
     """
 
-    def send_nowait(self, data: bytes) -> int:
+    def send_nowait(self, data: Buffer) -> int:
         """Send as much as possible without blocking, and return the number of bytes sent.
 
         This must not be called concurrently with `send_all`. No exception is raised if the
@@ -81,8 +80,23 @@ class ByteStream(Protocol):
     async def aclose(self) -> None:
         """Close the connection gracefully, so that all sent data is delivered. Idempotent."""
 
+    def close(self) -> None:
+        """Like `aclose`, but without a TLS close_notify alert, so that it never blocks."""
+
     def abort(self) -> None:
         """Reset the connection, discarding unsent data. This is idempotent and never blocks."""
+
+
+class PollableStream(ByteStream, Protocol):
+    """A stream on a real socket, which any event loop can watch."""
+
+    def fileno(self) -> int: ...
+
+    def receive_nowait(self, max_bytes: int) -> bytes | None:
+        """Return the data that has arrived, None if there is none, or b"" if the connection ended.
+
+        This reads at most `max_bytes` from the socket, and leaves nothing in any other buffer.
+        """
 
 
 class StreamListener(Protocol):

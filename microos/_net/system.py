@@ -28,7 +28,7 @@ import trio
 from microos._base import limits
 from microos._base.forks import close_in_children
 from microos._base.types import Address
-from microos._net.network import LOCAL
+from microos._net.network import LOCAL, Buffer
 
 DATAGRAMS_PER_WAKE = 64
 """Maximum datagrams read per wake-up, so that a burst doesn't starve other tasks."""
@@ -116,7 +116,7 @@ class SystemStream:
         self._sock = sock
         self.peer = peer
 
-    async def send_all(self, data: bytes) -> None:
+    async def send_all(self, data: Buffer) -> None:
         # Send before yielding, to save one event loop iteration of latency.
         await trio.lowlevel.checkpoint_if_cancelled()
         waited = False
@@ -134,11 +134,26 @@ class SystemStream:
         if not waited:
             await trio.lowlevel.cancel_shielded_checkpoint()
 
-    def send_nowait(self, data: bytes) -> int:
+    def send_nowait(self, data: Buffer) -> int:
         try:
             return self._sock.send(data)
-        except OSError:  # The socket is full, closed or broken; `send_all` reports errors.
+        except OSError as error:  # The socket is full, closed or broken; the reader reports errors.
+            if error.errno is None:
+                raise  # A signal handler raised this, for example as a `TimeoutError`.
             return 0
+
+    def receive_nowait(self, max_bytes: int) -> bytes | None:
+        try:
+            return self._sock.recv(max_bytes)
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            if error.errno is None:
+                raise
+            return b""
+
+    def fileno(self) -> int:
+        return self._sock.fileno()
 
     async def receive_some(self, max_bytes: int) -> bytes:
         assert max_bytes > 0
@@ -167,6 +182,9 @@ class SystemStream:
     async def aclose(self) -> None:
         _close(self._sock)
         await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        _close(self._sock)
 
     def abort(self) -> None:
         if self._sock.fileno() >= 0:
@@ -362,5 +380,6 @@ def _address(
 def _close(sock: socket.socket) -> None:
     """Close the socket, raising `ClosedResourceError` in any waiting tasks. Idempotent."""
     if sock.fileno() >= 0:
-        trio.lowlevel.notify_closing(sock)
+        if trio.lowlevel.in_trio_run():
+            trio.lowlevel.notify_closing(sock)
         sock.close()

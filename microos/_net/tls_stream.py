@@ -10,13 +10,13 @@ is safe because a TLS 1.3 read never requires a write. The stream is unusable af
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Protocol, cast
 
 import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._net.network import Buffer, ByteStream
+from microos._net.network import Buffer, ByteStream, PollableStream
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
@@ -115,7 +115,7 @@ class TlsStream:
         """Whether the peer has sent close_notify."""
         self._closed = False
 
-    async def send_all(self, data: bytes) -> None:
+    async def send_all(self, data: Buffer) -> None:
         self._require_open()
         self._sending = True
         await self._send_rest()
@@ -135,8 +135,11 @@ class TlsStream:
             await self._stream.send_all(self._unsent)
         self._unsent, self.can_send_nowait = b"", True
 
-    def send_nowait(self, data: bytes) -> int:
-        if self._closed or not self.can_send_nowait:
+    def send_nowait(self, data: Buffer) -> int:
+        if self._unsent and not self._closed:
+            self._unsent = self._unsent[self._stream.send_nowait(self._unsent) :]
+            self.can_send_nowait = not self._unsent
+        if self._closed or self._unsent or not data:
             return 0
         part = data[:CHUNK]
         try:
@@ -147,6 +150,22 @@ class TlsStream:
         self._unsent = ciphertext[self._stream.send_nowait(ciphertext) :]
         self.can_send_nowait = not self._unsent
         return len(part)
+
+    def receive_nowait(self, max_bytes: int) -> bytes | None:
+        ciphertext = cast(PollableStream, self._stream).receive_nowait(max_bytes)
+        if not ciphertext:
+            return ciphertext
+        self._session.feed(ciphertext)
+        parts = []
+        try:
+            while data := self._session.read(CHUNK):
+                parts.append(data)
+        except RemoteProtocolError:
+            return b""
+        return b"".join(parts) if parts else data
+
+    def fileno(self) -> int:
+        return cast(PollableStream, self._stream).fileno()
 
     async def receive_some(self, max_bytes: int) -> bytes:
         waited = False
@@ -190,6 +209,10 @@ class TlsStream:
 
     def is_stalled(self) -> bool:
         return self._stream.is_stalled()
+
+    def close(self) -> None:
+        self._closed = True
+        self._stream.close()
 
     def abort(self) -> None:
         self._closed = True

@@ -30,7 +30,7 @@ from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._node.deferred import deferred
 from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
-from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
+from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._portal.threads import BlockingFrontEnd
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._driver import AuthDriver
@@ -96,7 +96,7 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
         kernel, settings = node._kernel, node._kernel.settings
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
         durable = DurableStore(kernel)
-        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, node._run_in_node)
+        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout)
 
     return create
 
@@ -196,7 +196,7 @@ class Node(Handle):
         """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
         self._services = (*services, node_service(self))
 
-        self._portal = Portal(kernel.tasks.spawn)
+        self._portal = kernel.tasks.portal
         threads = BlockingFrontEnd(self._portal, settings.rpc.threads, runtime.observe)
         adapter = make_adapter(self._portal, threads)
         runtime.loop.ping = adapter.ping
@@ -204,7 +204,6 @@ class Node(Handle):
         self._for_application = adapter.wrap(self)
         """This node, wrapped for the application's front end."""
         self._for_threads = threads.wrap(self)
-        middleware = [adapt_middleware(each, adapter) for each in middleware]
         self._has_middleware = bool(
             filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
         )
@@ -213,6 +212,7 @@ class Node(Handle):
         runners = (
             HandlerRunner(adapter, self._for_application),
             HandlerRunner(threads, self._for_threads),
+            self._open_loop_path(adapter),
         )
         self._host = ServiceHost(kernel, self.discovery, *runners, middleware)
         self._create_features(services, middleware, adapter)
@@ -222,12 +222,17 @@ class Node(Handle):
         kernel.telemetry.add_queues(self._portal_queues)
         kernel.telemetry.add_queues(control.queues)
 
-    def _run_in_node(self, function: Callable[[], None]) -> None:
-        """Run a function in the node's thread, without waiting for it. Thread-safe."""
-        if self._portal.is_in_node_thread():
-            function()
-        else:
-            self._portal.post(function)
+    def _open_loop_path(self, adapter: Adapter) -> HandlerRunner | None:
+        """Give the application's event loop a data path, and return the runner for its handlers."""
+        kernel, loop = self._kernel, getattr(adapter, "loop", None)
+        if loop is None:
+            is_simulated = kernel.paths.loop is not None
+            return HandlerRunner(adapter, self._for_application) if is_simulated else None
+        from microos._cluster.data_path.event_loop import AsyncioScheduler
+
+        scheduler = AsyncioScheduler(loop, self._portal, kernel.runtime.clock)
+        kernel.paths.open_in_loop(scheduler).calls.handlers.workers = scheduler
+        return HandlerRunner(SameLoopAdapter(), self._for_application, scheduler.handler_failure)
 
     def _create_features(
         self,
@@ -243,7 +248,7 @@ class Node(Handle):
             middleware=middleware,
             timeout=settings.rpc.timeout,
             zone=settings.ring.zone,
-            executor=adapter.run_function,
+            adapter=adapter,
         )
         names = [service.name for service in services]
         # Use the configured name, because a client node's runtime name includes a random suffix and
@@ -412,7 +417,9 @@ class Node(Handle):
         only = select(node, version, labels, fallback)
         contract = contract_of(callee)
         values, stream = contract.without_stream(arguments)
-        if timeout is None and contract.timeout is None and (stream is not None or contract.yields):
+        if stream is None and not contract.yields:
+            return self._call_unary(contract, values, timeout, key, only)
+        if timeout is None and contract.timeout is None:
             timeout = math.inf
         call: Callable[..., Any] = partial(self.router._call, timeout=timeout, key=key, only=only)
         if stream is not None:
@@ -427,6 +434,21 @@ class Node(Handle):
         if contract.yields:
             return self._stream(contract.name, contract.result_codec, call)
         return call()
+
+    @in_caller
+    async def _call_unary(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
+        run, call = self._kernel.paths.run, self.router._call_on
+        if self._has_middleware:
+            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
+        body = contract.encode(arguments)
+        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
 
     def _stream(self, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]) -> Stream[T]:
         """Return a stream of the items that `call(streams=...)` produces."""

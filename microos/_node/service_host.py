@@ -7,8 +7,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._portal.portal import REPORT_WAIT
+from microos._portal.proxy import adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.event._record import Event
@@ -17,6 +20,7 @@ from microos.rpc.messages import HandlerResponse
 from microos.service._endpoint import Endpoint
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks, serve_endpoints
+from microos.service._types import is_async
 
 if TYPE_CHECKING:
     from microos.event._transient import MessageSubscriber
@@ -28,6 +32,7 @@ class ServiceHost:
     Args:
         application: The runner for `async def` functions and middleware.
         threads: The runner for `def` functions.
+        in_loop: The runner for calls that the application's event loop receives itself, if any.
     """
 
     def __init__(
@@ -36,6 +41,7 @@ class ServiceHost:
         discovery: Discovery,
         application: HandlerRunner,
         threads: HandlerRunner,
+        in_loop: HandlerRunner | None,
         middleware: Sequence[Callable[..., Any]],
     ) -> None:
         self._kernel = kernel
@@ -51,14 +57,13 @@ class ServiceHost:
         self.tasks = partial(
             bind_leader_tasks, application=application, threads=threads, clock=clock
         )
-        self._bind = partial(
+        self._application, self._in_loop = application, in_loop
+        self._middleware = filter_middleware("handler", middleware)
+        self._serve_endpoints = partial(
             serve_endpoints,
-            application=application,
             threads=threads,
-            clock=clock,
-            observe=kernel.runtime.observe,
+            observe=kernel.tasks.portal.marshal(kernel.runtime.observe, REPORT_WAIT),
             entropy=kernel.runtime.entropy,
-            middleware=filter_middleware("handler", middleware),
             settings=kernel.settings.rpc,
             access=kernel.access,
             instances=discovery._count_recent,
@@ -66,9 +71,22 @@ class ServiceHost:
 
     def serve(self, services: Sequence[Service]) -> None:
         """Accept calls to the endpoints of `services`."""
-        for name, handler in self._bind(services).items():
-            self._handlers[name] = self._traced(name, handler)
-            self._kernel.calls.serve(name, self._handlers[name])
+        calls, loop = self._kernel.calls, self._kernel.paths.loop
+        self._handlers |= self._serve_on(calls, self._application, services)
+        if loop is not None and self._in_loop is not None:
+            self._serve_on(loop.calls, self._in_loop, services, only=_can_bypass_node)
+
+    def _serve_on(
+        self, calls: CallDriver, runner: HandlerRunner, services: Sequence[Service], **options: Any
+    ) -> dict[str, Handler]:
+        middleware = [adapt_middleware(each, runner.adapter) for each in self._middleware]
+        handlers = self._serve_endpoints(
+            services, application=runner, clock=calls.scheduler, middleware=middleware, **options
+        )
+        traced = {name: self._traced(name, handler) for name, handler in handlers.items()}
+        for name, handler in traced.items():
+            calls.serve(name, handler)
+        return traced
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Wrap an endpoint that is already being served as a subscriber to messages or events."""
@@ -92,3 +110,13 @@ class ServiceHost:
                 return await handler(call)
 
         return run
+
+
+def _can_bypass_node(service: Service, endpoint: Endpoint) -> bool:
+    """Return whether the application's event loop may receive an endpoint's calls itself.
+
+    Limits stay in the node's thread, which can still shed load while the loop is overloaded.
+    """
+    is_limited = service.adaptive_limit or endpoint.limit is not None
+    has_streams = endpoint.yields or endpoint.stream_index is not None
+    return is_async(endpoint.handler) and not (service._is_reserved or is_limited or has_streams)

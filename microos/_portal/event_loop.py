@@ -12,8 +12,9 @@ import asyncio
 import selectors
 import signal
 import sys
+import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -24,7 +25,7 @@ from typing import Any
 import trio
 
 from microos._base import forks
-from microos._base.handle import Handle, call_with_front_end, runs_in_caller
+from microos._base.handle import Handle, calling, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, PortalRequest
@@ -40,6 +41,7 @@ from microos._portal.proxy import (
     to_application,
 )
 from microos._portal.threads import BlockingFrontEnd
+from microos.errors import MicroosError
 
 BATCH_THRESHOLD = 4
 """The number of in-flight requests at which wake-ups of the application's loop are batched."""
@@ -125,14 +127,16 @@ class AsyncioFrontEnd(FrontEnd):
         threads: The `BlockingFrontEnd` for the application's other threads.
     """
 
+    is_blocking = False
+
     def __init__(
         self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd
     ) -> None:
         self._portal = portal
         self.check_process = portal.check_process
-        self._loop = loop
+        self.loop = loop
         self._threads = threads
-        threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
+        self.is_in_loop = threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
         self._mailbox = LoopMailbox(self._wake)
         if isinstance(loop, asyncio.SelectorEventLoop):
             forks.close_in_children(loop, _unshare)
@@ -141,9 +145,9 @@ class AsyncioFrontEnd(FrontEnd):
         """Wake the application immediately or, under load, once per event loop iteration."""
         portal = self._portal
         if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
-            wake(self._loop, function)
+            wake(self.loop, function)
         else:
-            portal.call_after_runnable(partial(wake, self._loop, function))
+            portal.call_after_runnable(partial(wake, self.loop, function))
 
     # Called by the application.
 
@@ -157,7 +161,7 @@ class AsyncioFrontEnd(FrontEnd):
     async def run(
         self,
         coroutine: Coroutine[Any, Any, Any],
-        submit: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]] | None = None,
+        submit: Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]] | None = None,
     ) -> Any:
         """Run a handle's coroutine and return its result.
 
@@ -167,15 +171,36 @@ class AsyncioFrontEnd(FrontEnd):
         submit = submit or self._submit
         if not runs_in_caller(coroutine):
             return await submit(coroutine)
+        return await self._run_in_caller(coroutine, submit)
+
+    @types.coroutine
+    def _run_in_caller(
+        self,
+        coroutine: Coroutine[Any, Any, Any],
+        submit: Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]],
+    ) -> Generator[Any, Any, Any]:
+        """Step an `in_caller` coroutine, which yields asyncio futures and `in_node` calls."""
         resume: Callable[[Any], Any] = coroutine.send
-        outcome = None
+        outcome, has_waited = None, False
         while True:
+            outer, calling.front_end = calling.front_end, self
             try:
-                for_node = call_with_front_end(self, resume, outcome)
+                try:
+                    awaited = resume(outcome)
+                finally:
+                    calling.front_end = outer
             except StopIteration as ended:
                 return ended.value
+            except MicroosError:
+                if not has_waited:
+                    yield  # Otherwise, a loop that retries the operation would starve other tasks.
+                raise
+            resume, has_waited = coroutine.send, True
             try:
-                resume, outcome = coroutine.send, await submit(for_node)
+                if type(awaited) is types.CoroutineType:
+                    outcome = yield from submit(awaited)
+                else:
+                    outcome = yield awaited
             except BaseException as error:
                 resume, outcome = coroutine.throw, error
 
@@ -192,14 +217,14 @@ class AsyncioFrontEnd(FrontEnd):
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
         """Start a coroutine in the node's thread. Return the request and a completion future."""
-        if asyncio.get_running_loop() is not self._loop:
+        if asyncio.get_running_loop() is not self.loop:
             coroutine.close()
             raise RuntimeError(
                 "this node is bound to a different event loop; open a node in the current event "
                 "loop, or use microos.blocking from other threads"
             )
         self._threads.check_thread(coroutine)
-        ended = self._loop.create_future()
+        ended = self.loop.create_future()
         post = partial(self._mailbox.post, partial(_resolve, ended))
         return self._portal.send(coroutine, post), ended
 
@@ -250,7 +275,7 @@ class AsyncioFrontEnd(FrontEnd):
 
         async def run(*arguments: Any) -> Any:
             wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
-            call = _AsyncioCall(self._loop, partial(function, *wrapped), self._portal)
+            call = _AsyncioCall(self.loop, partial(function, *wrapped), self._portal)
             self._mailbox.post(call.start)
             try:
                 await call.ended.wait()
@@ -276,7 +301,7 @@ class _AsyncioCall:
         function: Callable[[], Coroutine[Any, Any, Any]],
         portal: Portal,
     ) -> None:
-        self._loop = loop
+        self.loop = loop
         self._function = function
         self._portal = portal
         # Inherit the context variables of the node's task, which include the current call.
@@ -294,10 +319,10 @@ class _AsyncioCall:
     # Called in the application's event loop.
 
     def start(self) -> None:
-        if self._loop.is_closed():
+        if self.loop.is_closed():
             self._portal.post(self._finish)
             return
-        self._task = self._loop.create_task(self._run(), context=self._context)
+        self._task = self.loop.create_task(self._run(), context=self._context)
         self._task.add_done_callback(self._end)
 
     async def _run(self) -> Any:
@@ -305,12 +330,8 @@ class _AsyncioCall:
             running = forks.exit_if_forked(self._function)
             return await (running if self._jobs is None else self._jobs.watch(running))
         except SystemExit as error:
-            # A `sys.exit` call in an RPC handler must not stop the event loop, but a `SystemExit`
-            # raised by a signal handler must still propagate.
-            if _came_from_signal_handler(error):
-                self._is_cancelled_by_application = True
-                self._loop.call_soon(sys.exit, error.code)
-            raise RuntimeError(f"an application callback raised {error!r}") from error
+            self._is_cancelled_by_application = _came_from_signal_handler(error)
+            raise callback_failure(self.loop, error) from error
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled():
@@ -323,12 +344,12 @@ class _AsyncioCall:
             self._portal.post(self._finish)
 
     def cancel(self) -> None:
-        if self._loop.is_closed():
+        if self.loop.is_closed():
             self._portal.post(self._finish)
         elif self._task is not None:
             self._is_cancelled_by_node = True
             if self._jobs is not None:
-                self._jobs.add_child_task_jobs(self._loop)
+                self._jobs.add_child_task_jobs(self.loop)
             self._task.cancel()
 
     # Called in the node's thread.
@@ -342,12 +363,29 @@ class _AsyncioCall:
     def result(self) -> Any:
         """Return the function's result, or raise its exception."""
         if self._task is None or self._task.cancelled():
-            raise RuntimeError("the callback was cancelled by the application's event loop")
+            raise callback_failure(self.loop, asyncio.CancelledError())
         error = self._task.exception()
         # Wrap any other `BaseException`, which would crash the node if it propagated.
         if error is not None and not isinstance(error, Exception):
             raise RuntimeError(f"an application callback raised {error!r}") from error
         return self._task.result()
+
+
+def callback_failure(loop: asyncio.AbstractEventLoop, error: BaseException) -> RuntimeError:
+    """Return the failure to report for a `BaseException` from application code.
+
+    A `sys.exit` call in a handler must not stop the event loop. An exception from a signal handler
+    must, so it is raised again from a callback of its own.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        return RuntimeError("the callback was cancelled by the application's event loop")
+    if isinstance(error, KeyboardInterrupt):
+        loop.call_soon(signal.default_int_handler, signal.SIGINT, None)
+    elif isinstance(error, SystemExit) and _came_from_signal_handler(error):
+        loop.call_soon(sys.exit, error.code)
+    failure = RuntimeError(f"an application callback raised {error!r}")
+    failure.__cause__ = error
+    return failure
 
 
 def _came_from_signal_handler(error: BaseException) -> bool:

@@ -20,10 +20,12 @@ Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 from __future__ import annotations
 
 import os
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 from weakref import finalize
 
@@ -36,6 +38,9 @@ from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
 """The states of a request."""
+
+REPORT_WAIT = 1.0
+"""Seconds for which an application's thread waits for the node to log an event (`marshal`)."""
 
 IDLE_WORKERS_MAX = 64
 """The maximum number of idle worker tasks that are kept for reuse."""
@@ -236,6 +241,26 @@ class Portal:
             except KeyboardInterrupt:
                 self._is_woken = False  # Otherwise, later requests would never wake the node.
                 raise
+
+    def marshal(self, function: Callable[..., object], wait: float = 0.0) -> Callable[..., None]:
+        """Return a thread-safe version of a function that must run in the node's thread.
+
+        Args:
+            wait: Seconds for which other threads wait for the function to return, so that a log
+                record precedes the error that it explains. Never wait while holding a lock.
+        """
+
+        def call(*arguments: object) -> None:
+            if self.is_in_node_thread():
+                function(*arguments)
+                return
+            self.post(partial(copy_context().run, function, *arguments))
+            if wait and not self.has_ended:
+                ended = threading.Event()
+                self.post(ended.set)
+                ended.wait(wait)
+
+        return call
 
     def close(self) -> None:
         """Reject all queued and future requests."""

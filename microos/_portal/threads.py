@@ -18,7 +18,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -63,12 +63,19 @@ _no_limit = trio.CapacityLimiter(inf)
 """An unbounded limiter for jobs that don't count toward the handler thread pool."""
 
 
+class Interruptible(Protocol):
+    """An operation that a thread is waiting for, such as a `PortalRequest`."""
+
+    def cancel(self) -> None: ...
+    def cancel_here(self) -> None: ...
+
+
 class _ThreadJob:
     """An application function that runs in a worker thread."""
 
     def __init__(self) -> None:
-        self.requests: dict[PortalRequest, None] = {}
-        """The portal requests that the function is waiting for."""
+        self.requests: dict[Interruptible, None] = {}
+        """The operations that the function is waiting for."""
         self._is_running = False
         self.is_abandoned = False
         self.ended = trio.Event()
@@ -105,14 +112,14 @@ class _ThreadJob:
         while self.on_end:
             self.on_end.pop()()
 
-    def begin(self, request: PortalRequest) -> None:
-        """Register a portal request made by the function. Called in the worker thread."""
+    def begin(self, request: Interruptible) -> None:
+        """Register an operation started by the function. Called in the worker thread."""
         self.requests[request] = None
         if self.is_abandoned:
             request.cancel()
 
     def abandon(self) -> None:
-        """Cancel the function's current and future portal requests, so that it exits soon."""
+        """Cancel the function's current and future operations, so that it exits soon."""
         self.is_abandoned = True
         self.abandoned_at = trio.current_time()
         for request in list(self.requests):
@@ -121,7 +128,7 @@ class _ThreadJob:
             self._end()
 
 
-_job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=None)
+current_job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=None)
 """The job that is running in this thread."""
 
 _abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
@@ -187,6 +194,9 @@ class BlockingFrontEnd(FrontEnd):
         observe: Receives `ThreadsStuck` diagnostic events.
     """
 
+    is_blocking = True
+    is_in_loop = staticmethod(bool)
+
     def __init__(
         self, portal: Portal, threads: int, observe: Callable[[str, object], None]
     ) -> None:
@@ -238,7 +248,7 @@ class BlockingFrontEnd(FrontEnd):
 
     def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
         self.check_thread(coroutine)
-        job = _job.get()
+        job = current_job.get()
         if job is not None and job.is_abandoned:
             coroutine.close()
             raise interruption_error(CANCELLED)
@@ -346,7 +356,7 @@ async def _run_in_thread(
     job = _ThreadJob()
 
     def run() -> tuple[Any, Exception | None]:
-        _job.set(job)
+        current_job.set(job)
         try:
             return job.run(partial(_exit_if_forked, function)), None
         # Return the error instead of raising it, because trio would set its `__traceback__`, which
@@ -392,7 +402,7 @@ class ThreadBlock(HeldBlock):
         # The handler's deadline may cancel entry into the context manager, but must not force an
         # early exit. The thread can't be interrupted, so any lock must remain held until the thread
         # leaves the `with` block.
-        job = _job.get()
+        job = current_job.get()
         if job is not None and isinstance(held, PortalRequest):
             job.begin(held)
         try:

@@ -31,10 +31,10 @@ to them.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -458,7 +458,7 @@ class Authorizer:
         """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
-        self.renewed: Callable[[str, float], Awaitable[str]] = _not_renewed
+        self.renewed: Callable[[str, float], Coroutine[Any, Any, str]] = _not_renewed
         """Waits for this service to renew a rejected token.
 
         It returns the new token, or an empty string if none is available by the deadline.
@@ -531,22 +531,30 @@ class Authorizer:
             return None, str(error)
 
     async def admit(
-        self, endpoint: str, source: str, token: str, *, scope: str | None, public: bool
+        self,
+        endpoint: str,
+        source: str,
+        token: str,
+        *,
+        scope: str | None,
+        public: bool,
+        in_node: Callable[[Any], Awaitable[Any]] = lambda coroutine: coroutine,
     ) -> Identity | None:
         """Authenticate and authorize an incoming call, and return the caller's identity.
 
         Args:
             source: The calling service.
             scope, public: As declared by the endpoint.
+            in_node: `Scheduler.in_node`, if this method is called outside the node's thread.
 
         Raises:
             UnauthorizedError: If the call is denied.
         """
         if not self.is_known and not public:
-            await self.learn(POLICY_LOAD_TIMEOUT)
+            await in_node(self.learn(POLICY_LOAD_TIMEOUT))
         identity, token_error = self.known(token), ""
-        if identity is None:
-            identity, token_error = await self.identify(token)
+        if identity is None and token:
+            identity, token_error = await in_node(self.identify(token))
         self.check(endpoint, source, identity, scope=scope, public=public, token_error=token_error)
         return identity
 

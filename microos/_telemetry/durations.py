@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from threading import RLock
 
 from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
@@ -14,6 +17,9 @@ FACTOR = 8
 
 BATCH_SIZE = 500
 """Durations are added to the histogram in batches of this size, to reduce per-call overhead."""
+
+LOCK_TIMEOUT = 0.5
+"""Seconds that the node waits for an application's thread to finish merging a batch."""
 
 Labels = tuple[str, ...]
 
@@ -31,8 +37,9 @@ class SpanDurations(Histogram):
 
     def __init__(self, registry: Registry, name: str, help: str, label: str = "") -> None:
         self._has_names = bool(label)
-        self._new: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
-        """Buffered durations, keyed by span name and outcome."""
+        self._new: deque[tuple[str, str, float]] = deque()
+        """The name, error and duration of each buffered span. Any thread may append."""
+        self._merging = RLock()
         self._recent: dict[Labels, Distribution] = {}
         labels = [label, "outcome"] if label else ["outcome"]
         super().__init__(name, help, labels, registry=registry)
@@ -44,19 +51,33 @@ class SpanDurations(Histogram):
             error: The span's error, or an empty string if it succeeded.
             duration: The duration in seconds.
         """
-        new = self._new[name, error and error.partition(":")[0]]
-        new.append(duration)
-        if len(new) >= BATCH_SIZE or len(self._new) >= BATCH_SIZE:
-            self.flush()
+        self._new.append((name, error, duration))
+        if len(self._new) >= BATCH_SIZE:
+            with self._locked(0.0) as is_locked:
+                if is_locked:
+                    self._flush()
 
-    def flush(self) -> None:
+    @contextmanager
+    def _locked(self, timeout: float) -> Iterator[bool]:
+        """Try to exclude other threads. A signal handler may have suspended the lock's holder."""
+        is_locked = self._merging.acquire(timeout=timeout)
+        try:
+            yield is_locked
+        finally:
+            if is_locked:
+                self._merging.release()
+
+    def _flush(self) -> None:
         """Merge the buffered durations into both the cumulative and the recent distributions."""
-        new, self._new = self._new, defaultdict(list)
+        new = defaultdict(list)
+        with suppress(IndexError):
+            for _ in range(len(self._new)):
+                name, error, duration = self._new.popleft()
+                new[name, error and error.partition(":")[0]].append(duration)
         for (name, error), durations in new.items():
             outcome = error or "ok"
             labels: Labels = (name, outcome) if self._has_names else (outcome,)
             found = Distribution.from_values(durations)
-            # These series are only accessed from the node's thread, so no locking is required.
             self.labels(*labels)._distribution.merge(found)
             if labels not in self._recent and len(self._recent) < SERIES_MAX:
                 self._recent[labels] = Distribution(factor=FACTOR)
@@ -65,11 +86,13 @@ class SpanDurations(Histogram):
 
     def take(self) -> dict[Labels, Distribution]:
         """Return the durations recorded since the previous call, keyed by label values."""
-        self.flush()
-        recent, self._recent = self._recent, {}
+        with self._locked(LOCK_TIMEOUT):
+            self._flush()
+            recent, self._recent = self._recent, {}
         return recent
 
     def collect(self) -> MetricFamily:
         """Return a snapshot of all series, including the buffered durations."""
-        self.flush()
-        return super().collect()
+        with self._locked(LOCK_TIMEOUT):
+            self._flush()
+            return super().collect()

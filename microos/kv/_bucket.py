@@ -261,14 +261,16 @@ class Bucket(Handle, Generic[T]):
             self._is_consistency_one(consistency),
             self._resolve_timeout(timeout),
         )
-        found = await in_node(self._read_values(names, consistency_one, wait))
+        found = await self._read_values(names, consistency_one, wait)
         return {key: self._decode_value(key, data) for key, data in found}
 
+    @in_caller
     async def _read_values(
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
         """Return the keys that exist, each with its encoded value."""
-        return values_of(names, await self._read_all(list(names.values()), consistency_one, wait))
+        entries = await in_node(self._read_all(list(names.values()), consistency_one, wait))
+        return values_of(names, entries)
 
     @overload
     def scan(
@@ -431,7 +433,7 @@ class Bucket(Handle, Generic[T]):
         data = self._encode_value(key, value)
         ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
         condition = _condition(if_absent, if_version)
-        return await in_node(self._put(key, data, ttl_ms, condition, version, consistency, timeout))
+        return await self._put(key, data, ttl_ms, condition, version, consistency, timeout)
 
     @in_caller
     async def put_many(
@@ -502,6 +504,7 @@ class Bucket(Handle, Generic[T]):
             keys=tuple(failed),
         ) from error
 
+    @in_caller
     async def delete(
         self,
         key: str | bytes,
@@ -670,6 +673,7 @@ class Bucket(Handle, Generic[T]):
             return False
         return True
 
+    @in_caller
     async def _put(
         self,
         key: str | bytes,
@@ -693,14 +697,16 @@ class Bucket(Handle, Generic[T]):
                 "consistency='one' cannot be combined with if_absent or if_version, because "
                 "conditional writes require a quorum; omit the consistency argument"
             )
-        return await self._write(
-            data,
-            value,
-            ttl_ms,
-            condition=condition,
-            version=repeated,
-            consistency_one=consistency_one,
-            wait=wait,
+        return await in_node(
+            self._write(
+                data,
+                value,
+                ttl_ms,
+                condition=condition,
+                version=repeated,
+                consistency_one=consistency_one,
+                wait=wait,
+            )
         )
 
     # Storage hooks for subclasses. Entries are in wire format, so they carry their remaining TTL.

@@ -31,6 +31,7 @@ from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import (
     MicroosError,
+    NoQuorumError,
     OverloadedError,
     RemoteProtocolError,
     UnavailableError,
@@ -85,6 +86,11 @@ ENDPOINTS: dict[type, str] = {
 }
 """The endpoints for request types that don't use `ENDPOINT`."""
 
+CLUSTER_REPLACED = (
+    "the node switched to a different cluster while the operation was in flight; retry the "
+    "operation"
+)
+
 BeginOperation = Callable[[StoreCore, float], int]
 """Starts an operation, given the core and the current time, and returns its number."""
 
@@ -106,7 +112,7 @@ class StoreCoordinator:
     ) -> None:
         self._calls = calls
         self._clock = scheduler = calls.scheduler
-        self._recorder = recorder
+        self.recorder = recorder
         self.durations = durations
         self._on_error = on_error
         self._core: StoreCore | None = None
@@ -127,6 +133,11 @@ class StoreCoordinator:
         """
         raise NotImplementedError
 
+    def _advance_clock(self, core: StoreCore, stamp: int) -> None:
+        """Adopt a timestamp from another core of this process."""
+        with suppress(RemoteProtocolError):  # The clock still advances as far as it may.
+            core.stamps.observe(stamp, self._clock.now())
+
     def _after_effects(self, core: StoreCore) -> None:
         """Update the core's timer, and anything else that depends on its state."""
         raise NotImplementedError
@@ -145,7 +156,7 @@ class StoreCoordinator:
             MicroosError: If the operation fails.
         """
         waiting, units = self._waiting, 1 + size // limits.KV_OPERATION_BYTES
-        with self._recorder.span("store", name, durations=self.durations):
+        with self.recorder.span("store", name, durations=self.durations):
             if not self.capacity.try_acquire(units):
                 await self.capacity.acquire(deadline, units)
             try:
@@ -172,7 +183,7 @@ class StoreCoordinator:
         units = len(begin) + size // limits.KV_OPERATION_BYTES
         waiters: list[Waiter[object]] = [self._clock.waiter() for _ in begin]
         numbers: list[int] = []
-        with self._recorder.span("store", name, durations=self.durations):
+        with self.recorder.span("store", name, durations=self.durations):
             try:
                 await self.capacity.acquire(deadline, units)
             except OverloadedError as error:
@@ -328,6 +339,14 @@ class StoreCoordinator:
         except Exception as error:
             self._on_error("kv", error)
             ended(UncertainError("send failed, but the request may already have been transmitted"))
+
+
+def stopped_error() -> NoQuorumError:
+    return NoQuorumError(
+        "the node has stopped; the key-value store is only available inside `async with "
+        "microos.open(...)`",
+        reason="stopped",
+    )
 
 
 def _size_of(request: RingRequest) -> int:

@@ -11,16 +11,22 @@ The simulator's `cores` layer runs this driver on its event heap (`tests/sim/sto
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from math import inf
+from typing import Any, TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.codec import encode
+from microos._base.handle import in_node
 from microos._base.types import NodeId
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.combiner import UpdateCombiner
+from microos._cluster.data_path.paths import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of
@@ -29,8 +35,15 @@ from microos.errors import (
     NoQuorumError,
     RemoteProtocolError,
 )
-from microos.kv._coordinator import ENDPOINT, ENDPOINTS, StoreCoordinator
+from microos.kv._coordinator import (
+    CLUSTER_REPLACED,
+    ENDPOINT,
+    ENDPOINTS,
+    StoreCoordinator,
+    stopped_error,
+)
 from microos.kv._handover import draining_owners, handover_backlog, missing_replicas
+from microos.kv._path_store import WRITER_BYTES, PathStore, StoreView
 from microos.kv._watches import KeyWatches
 from microos.ring.core import (
     LiveMembersChanged,
@@ -45,8 +58,10 @@ from microos.ring.messages import (
     decode_request,
 )
 from microos.ring.reports import InSyncReport
-from microos.ring.ring import SLOTS, slot_set
+from microos.ring.ring import SLOTS, ReplicaOwner, slot_set
 from microos.settings import KvSettings
+
+T = TypeVar("T")
 
 REPORT_INTERVAL_MIN = 0.25
 """Minimum seconds between in-sync reports to the Raft leader."""
@@ -56,12 +71,6 @@ REPORT_REPEAT_INTERVAL = 1.0
 
 PROGRESS_INTERVAL = 1.0
 """Minimum seconds between announcements of this node's progress in filling its replicas."""
-
-
-CLUSTER_REPLACED = (
-    "the node switched to a different cluster while the operation was in flight; retry the "
-    "operation"
-)
 
 
 class StoreDriver(StoreCoordinator):
@@ -82,6 +91,10 @@ class StoreDriver(StoreCoordinator):
         self._kernel = kernel
         self._settings = settings
         self._participates = participates
+        self.view: StoreView | None = None
+        """An immutable snapshot for the data paths, or None until the core has started."""
+        self.stamp_floor = 0
+        """A timestamp that all of this process's future versions exceed, on any data path."""
         self._has_stopped = False
         self._later: dict[int, DeferredResponder] = {}
         self._handle = 0
@@ -133,16 +146,24 @@ class StoreDriver(StoreCoordinator):
         self._start()
 
     def _start(self) -> None:
+        kernel, now, wall = self._kernel, self._clock.now(), self._clock.wall()
+
+        # All cores of a process share one start time, because replicas use the sender's uptime to
+        # measure how long a request was in transit.
+        def create_core(me: ReplicaOwner, last_operation: int) -> StoreCore:
+            return StoreCore(
+                me,
+                self._settings,
+                random=kernel.runtime.random("kv" if me == kernel.ring.owner else "kv.path"),
+                now=now,
+                wall=wall,
+                last_operation=last_operation,
+                name_of=lambda node: names_of(kernel.members.all()).get(node) or node,
+            )
+
         last = 0 if self._core is None else self._core.last_operation
-        self._core = StoreCore(
-            self._kernel.ring.owner,
-            self._settings,
-            random=self._kernel.runtime.random("kv"),
-            now=self._clock.now(),
-            wall=self._clock.wall(),
-            last_operation=last,
-            name_of=lambda node: names_of(self._kernel.members.all()).get(node) or node,
-        )
+        self._core = create_core(kernel.ring.owner, last)
+        self.view = StoreView(create_core, self._core.ring, LiveMembersChanged({}))
         self._members_changed()
         self._ring_changed()
 
@@ -183,7 +204,9 @@ class StoreDriver(StoreCoordinator):
         core = self._core
         if core is not None:
             views = self._kernel.members.adverts.views()
-            core.receive(LiveMembersChanged.from_views(views), self._clock.now())
+            members = LiveMembersChanged.from_views(views)
+            core.receive(members, self._clock.now())
+            self._publish(members=members)
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
             self._pump(core)
@@ -193,11 +216,60 @@ class StoreDriver(StoreCoordinator):
         core = self._core
         if core is not None:
             core.receive(RingChanged(self._kernel.ring.current()[0]), self._clock.now())
+            self._publish(ring=core.ring)
             core.anti_entropy.exchange_clocks()
             self._watches.reroute()
             self._pump(core)
 
+    def _publish(self, **changes: object) -> None:
+        assert self.view is not None
+        self.view = replace(self.view, **changes)
+        for path in list(self._kernel.paths.open):
+            if self in path.parts:
+                path.scheduler.call_threadsafe(path.parts[self].refresh)
+
     # Operations.
+
+    def in_caller(
+        self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, weak: bool = False
+    ) -> Awaitable[T]:
+        """Call `StoreCoordinator.run` or `run_all` on the calling thread's coordinator.
+
+        Args:
+            weak: Whether the operation's consistency level is `one`.
+        """
+        view = self.view
+        if weak:
+            method = partial(self._keep_order, method)
+        # The node's own core is the fastest if it needs no other node.
+        if view is None or (self._participates and (weak or len(view.ring.members) < 2)):
+            return in_node(method(self, *arguments))
+        return self._kernel.paths.run(self._on_path, method, arguments)
+
+    def _on_path(
+        self,
+        path: DataPath | None,
+        method: Callable[..., Coroutine[Any, Any, T]],
+        arguments: tuple[Any, ...],
+    ) -> Coroutine[Any, Any, T]:
+        if path is None:
+            return method(self, *arguments)
+        store = path.parts.get(self)
+        if store is None:
+            writer = self._kernel.runtime.entropy(WRITER_BYTES)
+            store = path.parts[self] = PathStore(path, self, self._kernel.ring.owner, writer)
+        return method(store, *arguments)
+
+    async def _keep_order(
+        self, method: Callable[..., Awaitable[T]], store: StoreCoordinator, *arguments: Any
+    ) -> T:
+        """Make later writes supersede this one, even if they consult replicas that lack it."""
+        try:
+            return await method(store, *arguments)
+        finally:
+            if store._core is not None:
+                stamp = store._core.stamps.peek(self._clock.now())
+                self.stamp_floor = max(stamp, self.stamp_floor)
 
     def deadline_after(self, seconds: float) -> float:
         return self._clock.now() + seconds
@@ -205,11 +277,9 @@ class StoreDriver(StoreCoordinator):
     def _running_core(self) -> StoreCore:
         if self._has_stopped:
             # A stopped core would still store and acknowledge a write that could never be read.
-            raise NoQuorumError(
-                "the node has stopped; the key-value store is only available inside `async with "
-                "microos.open(...)`",
-                reason="stopped",
-            )
+            raise stopped_error()
+        if self.stamp_floor:
+            self._advance_clock(self.core, self.stamp_floor)
         return self.core
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
@@ -342,4 +412,7 @@ class StoreDriver(StoreCoordinator):
         return core.under_replicated
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
-        return (self.capacity.statistics(),)
+        stores = [self, *(p.parts[self] for p in list(self._kernel.paths.open) if self in p.parts)]
+        queues = [store.capacity.statistics() for store in stores]
+        size, drops = max(each.size for each in queues), sum(each.drops for each in queues)
+        return (replace(queues[0], size=size, drops=drops),)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from operator import call
 from typing import Any, TypeVar, cast, overload
 
 import msgspec
@@ -97,14 +95,12 @@ class Kv(Handle):
         durable: DurableStore,
         losses: DataLossMachine,
         timeout: float,
-        run_in_node: Callable[[Callable[[], None]], None] = call,
     ) -> None:
         self._kernel = kernel
         self._driver = driver
         self._timeout = timeout
         self._durable = durable
         self._losses = losses
-        self._run_in_node = run_in_node
         self._near = NearCacheHolder()
 
     @overload
@@ -194,9 +190,9 @@ class Kv(Handle):
         from microos.kv._near_cache import NearCache, NearCachedBucket
 
         if self._near.cache is None:
-            cache = NearCache(self._kernel, self._driver.watches, self._run_in_node)
+            cache = NearCache(self._kernel, self._driver.watches)
             if vars(self._near).setdefault("cache", cache) is cache:  # Another thread may have won.
-                self._run_in_node(cache.attach)
+                self._kernel.tasks.portal.marshal(cache.attach)()
         return NearCachedBucket(options, *shared, evict=evict)
 
     @any_thread

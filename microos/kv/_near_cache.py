@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 from typing import Any, TypeVar
 
@@ -81,15 +81,12 @@ class NearCache:
     """The near cache that all buckets of one node share. Thread-safe unless noted otherwise.
 
     Args:
-        run_in_node: Runs a function in the node's thread, without waiting for it.
     """
 
-    def __init__(
-        self, kernel: Kernel, watches: KeyWatches, run_in_node: Callable[[Callable[[], None]], None]
-    ) -> None:
+    def __init__(self, kernel: Kernel, watches: KeyWatches) -> None:
         self._kernel = kernel
         self._watches = watches
-        self._run_in_node = run_in_node
+        self._update_soon = kernel.tasks.portal.marshal(self._update_watches)
         self.timer = kernel.runtime.clock.timer
         self.staleness = kernel.settings.kv.near_cache_staleness
         self._size_max = kernel.settings.kv.near_cache_memory
@@ -192,7 +189,7 @@ class NearCache:
     def _schedule_update(self) -> None:
         if self._changed and not self._is_update_pending:
             self._is_update_pending = True
-            self._run_in_node(self._update_watches)
+            self._update_soon()
 
     # Called in the node's thread.
 
@@ -334,6 +331,7 @@ class NearCachedBucket(RingBucket[T]):
 
     # A read from a single replica never fills the cache, because it may miss a local write.
 
+    @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         if consistency_one:
             return await super()._read(key, consistency_one, wait)
@@ -342,6 +340,7 @@ class NearCachedBucket(RingBucket[T]):
         self._cache.fill(self._prefix + key, token, entry, started)
         return entry
 
+    @in_caller
     async def _read_values(
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:

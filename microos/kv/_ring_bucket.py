@@ -7,11 +7,12 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from microos._base import limits
-from microos._base.handle import Executor
+from microos._base.handle import Executor, in_caller
 from microos._base.types import Version
 from microos._security.access import Authorizer
 from microos.errors import MicroosError, RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, batches
+from microos.kv._coordinator import StoreCoordinator
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
@@ -25,6 +26,8 @@ from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
 T = TypeVar("T")
+
+_run, _run_all = StoreCoordinator.run, StoreCoordinator.run_all
 
 
 class WriteObserver(Protocol):
@@ -81,15 +84,18 @@ class RingBucket(Bucket[T]):
         if self._near.cache is not None:
             self._near.cache.clear(self._prefix + prefix)
 
+    @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
         deadline = self._driver.deadline_after(wait)
-        entry = await self._driver.run(
-            f"get {self.name}", self._read_starter(key, consistency_one, deadline), deadline
+        begin = self._read_starter(key, consistency_one, deadline)
+        entry = await self._driver.in_caller(
+            _run, f"get {self.name}", begin, deadline, weak=consistency_one
         )
         assert entry is None or isinstance(entry, bytes)
         return entry
 
+    @in_caller
     async def _read_all(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
@@ -112,22 +118,29 @@ class RingBucket(Bucket[T]):
             return core.get_many(group, consistency_one=consistency_one, deadline=deadline, now=now)
 
         groups = range(0, len(names), limits.KV_BATCH_MAX)
-        found = await self._run_all([partial(begin, start) for start in groups], deadline)
+        found = await self._run_all(
+            [partial(begin, start) for start in groups], consistency_one, deadline
+        )
         entries = [entry for group in found for entry in group]
         rest = [index for index, entry in enumerate(entries) if entry is UNDECIDED]
         if rest:
             deadline = self._driver.deadline_after(wait)
             reads = [self._read_starter(keys[index], consistency_one, deadline) for index in rest]
-            found = await self._run_all(reads, deadline)
+            found = await self._run_all(reads, consistency_one, deadline)
             for index, entry in zip(rest, found, strict=True):
                 entries[index] = entry
         return entries
 
     async def _run_all(
-        self, begin: Sequence[Callable[[StoreCore, float], int]], deadline: float
+        self,
+        begin: Sequence[Callable[[StoreCore, float], int]],
+        consistency_one: bool,
+        deadline: float,
     ) -> list[Any]:
         """Run reads concurrently, and raise the first error if any of them fails."""
-        results = await self._driver.run_all(f"get_many {self.name}", begin, deadline)
+        results = await self._driver.in_caller(
+            _run_all, f"get_many {self.name}", begin, deadline, weak=consistency_one
+        )
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
@@ -143,6 +156,7 @@ class RingBucket(Bucket[T]):
 
         return begin
 
+    @in_caller
     async def _write(
         self,
         key: bytes,
@@ -176,14 +190,20 @@ class RingBucket(Bucket[T]):
 
         operation = "delete" if value is None else "put"
         try:
-            written = await self._driver.run(
-                f"{operation} {self.name}", begin, deadline, len(value or b"")
+            written = await self._driver.in_caller(
+                _run,
+                f"{operation} {self.name}",
+                begin,
+                deadline,
+                len(value or b""),
+                weak=consistency_one,
             )
         finally:
             self._invalidate((key,))
         assert isinstance(written, int)
         return Version(written)
 
+    @in_caller
     async def _write_all(
         self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
     ) -> Sequence[Version | MicroosError]:
@@ -196,8 +216,8 @@ class RingBucket(Bucket[T]):
                 for key, value in batch
             ]
             try:
-                results += await self._driver.run_all(
-                    f"put_many {self.name}", begin, deadline, size
+                results += await self._driver.in_caller(
+                    _run_all, f"put_many {self.name}", begin, deadline, size, weak=consistency_one
                 )
             finally:
                 self._invalidate(key for key, _ in batch)
@@ -249,6 +269,7 @@ class RingBucket(Bucket[T]):
         # The coordinator doesn't know the bucket's type, so it can't enforce any constraints.
         return self._codec.hint is int and type(amount) is int and abs(amount) <= AMOUNT_MAX
 
+    @in_caller
     async def _increment(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
@@ -261,7 +282,7 @@ class RingBucket(Bucket[T]):
             return core.increment(slot, name, increment, deadline=deadline, now=now)
 
         try:
-            counter = await self._driver.run(f"incr {self.name}", begin, deadline)
+            counter = await self._driver.in_caller(_run, f"incr {self.name}", begin, deadline)
         except RejectedError as error:
             if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                 raise

@@ -1,6 +1,6 @@
 """The logical call, which produces one result or error from one or more attempts.
 
-    call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ kernel.calls.attempt
+    call ─▶ call middleware ─▶ encode ─▶ pick ─▶ attempt middleware ─▶ calls.attempt
                                           ▲                                 │
                                           └── backoff, another instance ◀───┤ retryable error
                                                                             ▼
@@ -15,18 +15,21 @@ the deadline by `MIDDLEWARE_GRACE` seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Any
 
-from microos._base.handle import Executor
+import msgspec
+
+from microos._base.handle import Executor, run_inline
 from microos._base.types import RandomSource
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter
-from microos._cluster.kernel import Kernel
-from microos._security.access import actor
+from microos._security.access import Authorizer, actor
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import HedgeableRequest, HedgedRequest, post_request
@@ -70,50 +73,56 @@ HEDGE_INTERVAL = 0.05
 """Seconds between checks for in-flight requests that should be hedged."""
 
 
+class DispatchContext(msgspec.Struct, frozen=True):
+    """What all of a node's dispatchers share."""
+
+    endpoints: Mapping[str, EndpointView]
+    create_endpoint: Callable[[str], EndpointView]
+    """Adds a view to `endpoints`. Only the node's thread may call this."""
+    timeout: float
+    """The default timeout in seconds, for endpoints that don't declare one."""
+    random: RandomSource
+    access: Authorizer
+    recorder: SpanRecorder
+    durations: SpanDurations
+
+
 class CallDispatcher:
     """Runs logical calls, including their middleware, retries and hedging.
 
+    Each data path has its own dispatcher. They share the views, whose locks they hold only between
+    two `await`s.
+
     Args:
-        endpoint: Looks up an `EndpointView` by endpoint name.
+        calls: The data path's RPC driver.
         middleware: All configured middleware. Only the `call` and `attempt` kinds are used.
-        timeout: The default timeout in seconds, for endpoints that don't declare one.
         executor: Runs serialization in the application's thread when middleware is configured.
             Without middleware, `Node.call` encodes the arguments and decodes the result itself.
     """
 
     def __init__(
         self,
-        kernel: Kernel,
-        random: RandomSource,
-        endpoint: Callable[[str], EndpointView],
+        shared: DispatchContext,
+        calls: CallDriver,
         middleware: Sequence[CallMiddleware],
-        timeout: float,
         executor: Executor,
     ) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
-        self._recorder = kernel.telemetry.recorder
-        self._access = kernel.access
-        self._random = random
-        self._endpoint = endpoint
+        self._shared = shared
+        self._calls = calls
+        self._clock = calls.scheduler
+        self._access = shared.access
+        self._random = shared.random
         self._attempt_middleware = filter_middleware("attempt", middleware)
         self._chain = compose(filter_middleware("call", middleware), self._innermost)
         self.has_middleware = bool(
             filter_middleware("call", middleware) or self._attempt_middleware
         )
-        self._timeout = timeout
         self._executor = executor
         self._hedgeable: dict[OutcomeWaiter, HedgeableRequest] = {}
         """In-flight requests that are eligible for hedging, oldest first."""
         self._hedges: dict[OutcomeWaiter, HedgedRequest] = {}
         """The hedging state of the requests that have become overdue."""
         self._is_check_scheduled = False
-        self._durations = SpanDurations(
-            kernel.telemetry.metrics,
-            "microos_rpc_duration_seconds",
-            "Client-side call latency, including all retries.",
-            "endpoint",
-        )
 
     async def call(
         self,
@@ -127,9 +136,9 @@ class CallDispatcher:
         """Make a call and return its result. See `Router._call` for arguments and errors."""
         now = self._clock.now()
         deadline = self._deadline(contract, timeout, now)
-        endpoint = self._endpoint(contract.name)
-        name = contract.name
-        span = self._recorder.span("call", name, durations=self._durations)
+        name, shared = contract.name, self._shared
+        endpoint = shared.endpoints.get(name) or await self._endpoint(name)
+        span = shared.recorder.span("call", name, durations=shared.durations)
         call = OutgoingCall(contract, endpoint.view.service, name, arguments, deadline, span, key)
         if only is not None or streams is not None:
             call._only, call._streams = only, streams
@@ -156,6 +165,11 @@ class CallDispatcher:
         endpoint.successes += 1
         return result
 
+    async def _endpoint(self, name: str) -> EndpointView:
+        shared = self._shared
+        create = partial(shared.create_endpoint, name)
+        return shared.endpoints.get(name) or await self._clock.in_node(run_inline(create))
+
     def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
         """Return the deadline for a call that starts now.
 
@@ -163,7 +177,7 @@ class CallDispatcher:
             UnavailableError: If the enclosing handler's deadline leaves no time for the call.
         """
         if timeout is None:
-            timeout = self._timeout if contract.timeout is None else contract.timeout
+            timeout = self._shared.timeout if contract.timeout is None else contract.timeout
         if not timeout > 0.0:
             raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
@@ -197,7 +211,8 @@ class CallDispatcher:
 
     async def _innermost(self, call: OutgoingCall) -> Any:
         """Send the call at the end of the middleware chain, using whatever time remains."""
-        return await self._run_attempts(call, self._endpoint(call.endpoint), self._clock.now())
+        endpoint = await self._endpoint(call.endpoint)
+        return await self._run_attempts(call, endpoint, self._clock.now())
 
     async def _run_attempts(self, call: OutgoingCall, endpoint: EndpointView, now: float) -> Any:
         """Encode the arguments once, then send the call, retrying as the policy allows."""
@@ -207,7 +222,7 @@ class CallDispatcher:
             body = call._contract.encode(call.arguments)
         if endpoint.view.splits:
             call._only = endpoint.view.select(call._only, call.key, call.metadata, self._random)
-        budget = endpoint.view.budget
+        budget, lock = endpoint.view.budget, endpoint.view.lock
         deadline = call.deadline
         retry_state = RetryState(
             endpoint.policy.retry, idempotent=call._contract.idempotent, deadline=deadline
@@ -217,25 +232,13 @@ class CallDispatcher:
                 f"call to {call.endpoint!r} was not sent: deadline exceeded; increase the timeout",
                 reason="deadline",
             )
-        budget.record_call(now)
-        has_new_token = False
+        has_new_token, is_first = False, True
         while True:
-            try:
-                candidate = endpoint.choose(
-                    now,
-                    key=call.key,
-                    only=call._only,
-                    tried=retry_state.nodes,
-                    declined=retry_state.declined,
-                )
-            except MicroosError as error:
-                if retry_state.last is not None:
-                    error.__cause__ = retry_state.last
-                raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
-            if candidate is None:
-                assert retry_state.last is not None
-                raise retry_state.final_error(retry_state.last)
-            attempt = RoutedAttempt(endpoint, candidate, now)
+            with lock:
+                if is_first:
+                    budget.record_call(now)
+                attempt = _route(call, endpoint, retry_state, now)
+            is_first = False
             call.attempt += 1
             call.instance = attempt.instance
             try:
@@ -248,7 +251,7 @@ class CallDispatcher:
                 if call._streams is not None and call._streams.have_started:
                     raise retry_state.final_error(error)  # noqa: B904
                 if not has_new_token and self._access.is_token_rejection(call.endpoint, error):
-                    token = await self._access.renewed(call._token, deadline)
+                    token = await self._clock.in_node(self._access.renewed(call._token, deadline))
                     if token:
                         call._token, has_new_token, now = token, True, self._clock.now()
                         continue
@@ -256,10 +259,13 @@ class CallDispatcher:
                 if lacks_endpoint(error) and endpoint.is_missing:
                     raise retry_state.final_error(endpoint.missing_endpoint_error())  # noqa: B904
                 now = self._clock.now()
-                has_untried = any(
-                    c.node_id not in retry_state.nodes for c in endpoint.selected(call._only)
-                )
-                delay = retry_state.next_delay(now, budget, self._random, has_untried=has_untried)
+                with lock:
+                    has_untried = any(
+                        c.node_id not in retry_state.nodes for c in endpoint.selected(call._only)
+                    )
+                    delay = retry_state.next_delay(
+                        now, budget, self._random, has_untried=has_untried
+                    )
                 if delay is None:
                     raise retry_state.final_error(error)  # noqa: B904
             endpoint.retries += 1
@@ -311,7 +317,7 @@ class CallDispatcher:
             if call.idempotent and streams is None:
                 response = await self._hedged(call, body, endpoint, retry_state, attempt)
             else:
-                response = await self._kernel.calls.attempt(
+                response = await self._calls.attempt(
                     attempt.node_id,
                     call.endpoint,
                     body,
@@ -330,11 +336,13 @@ class CallDispatcher:
                 )
             now = self._clock.now()
             if streams is None:
-                attempt.record_response(response.load, now)
+                with endpoint.view.lock:
+                    attempt.record_response(response.load, now)
         except BaseException as error:
             now = self._clock.now()
             call._started -= never_started(error)
-            to_raise = _record_failure(call, attempt, error, now)
+            with endpoint.view.lock:
+                to_raise = _record_failure(call, attempt, error, now)
             span._record_attempt(
                 number, attempt.instance.name, now - attempt.since, span._describe(to_raise)
             )
@@ -365,8 +373,8 @@ class CallDispatcher:
         attempt: RoutedAttempt,
     ) -> ResponseFrame:
         """Send the request, and hedge it if the response is overdue."""
-        waiter: OutcomeWaiter = self._kernel.calls.scheduler.waiter()
-        cancel = post_request(self._kernel, call, body, attempt, waiter.settle)
+        waiter: OutcomeWaiter = self._clock.waiter()
+        cancel = post_request(self._calls, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = HedgeableRequest(
             call, body, endpoint, retry_state, attempt, cancel
         )
@@ -405,17 +413,41 @@ class CallDispatcher:
                 is_due = len(endpoint.candidates) > 1 and now - newest.since >= delay
             if is_due:
                 if hedges is None:
-                    hedges = HedgedRequest(request, waiter, self._kernel)
+                    hedges = HedgedRequest(request, waiter, self._calls)
                     self._hedges[waiter] = hedges
-                hedges.send(now)
+                with endpoint.view.lock:
+                    hedges.send(now)
+
+
+def _route(
+    call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState, now: float
+) -> RoutedAttempt:
+    """Choose the instance for a call's next attempt, or raise the call's final error."""
+    try:
+        candidate = endpoint.choose(
+            now,
+            key=call.key,
+            only=call._only,
+            tried=retry_state.nodes,
+            declined=retry_state.declined,
+        )
+    except MicroosError as error:
+        if retry_state.last is not None:
+            error.__cause__ = retry_state.last
+        raise retry_state.final_error(error)  # noqa: B904 - `from` would replace a handler's cause
+    if candidate is None:
+        assert retry_state.last is not None
+        raise retry_state.final_error(retry_state.last)
+    return RoutedAttempt(endpoint, candidate, now)
 
 
 def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState) -> bool:
     """Return whether a streaming call can fail over if its instance is declared dead."""
     assert call._streams is not None
     assert call.instance is not None
-    others = (c.node_id != call.instance.node for c in endpoint.selected(call._only))
-    return retry_state.has_spare_attempt and not call._streams.have_started and any(others)
+    with endpoint.view.lock:
+        has_others = any(c.node_id != call.instance.node for c in endpoint.selected(call._only))
+    return retry_state.has_spare_attempt and not call._streams.have_started and has_others
 
 
 def _record_failure(

@@ -13,12 +13,8 @@ object itself is responsible for forwarding the outcome to the node's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
-
-import trio
 
 from microos._base.clock import Clock
 from microos.discovery._discovery import Instance
@@ -69,28 +65,22 @@ class SelectedInstance:
         self._attempt: RoutedAttempt | None = None
         self._error = ""
         self._is_upstream = False
-        self._token = trio.lowlevel.current_trio_token()
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
         """All instances of the service, best first. The ranking is computed on first access."""
-        if trio.lowlevel.in_trio_run():
-            return self._rank()
-        run_sync = trio.from_thread.run_sync  # det: for applications in other threads
-        try:
-            return run_sync(self._rank, trio_token=self._token)
-        except trio.RunFinishedError:  # The node has stopped.
-            return (self.instance,)
-
-    def _rank(self) -> tuple[Instance, ...]:
         endpoint = self._endpoint
-        ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
-        others = (endpoint.view.instances[c.node_id] for c in ranked if c is not self._candidate)
-        return (self.instance, *others)
+        with endpoint.view.lock:
+            ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
+            others = (
+                endpoint.view.instances[c.node_id] for c in ranked if c is not self._candidate
+            )
+            return (self.instance, *others)
 
     def __enter__(self) -> Instance:
         """Start timing the request, and return the instance."""
-        self._run(self._begin)
+        with self._endpoint.view.lock:
+            self._begin()
         return self.instance
 
     def fail(self, error: str, *, upstream: bool = False) -> None:
@@ -113,16 +103,11 @@ class SelectedInstance:
         """Record the outcome. An exception counts as a failure of the instance."""
         if isinstance(error, Exception):
             self._error = repr(error)
-        is_cancelled = error is not None and not isinstance(error, Exception)
-        self._run(self._cancel if is_cancelled else self._end)
-
-    def _run(self, function: Callable[[], None]) -> None:
-        """Run a function in the node's thread. Functions run in the order they are submitted."""
-        if trio.lowlevel.in_trio_run():
-            function()
-        else:
-            with suppress(trio.RunFinishedError):  # The node has stopped.
-                self._token.run_sync_soon(function)
+        with self._endpoint.view.lock:
+            if error is None or isinstance(error, Exception):
+                self._end()
+            elif self._attempt is not None:
+                self._attempt.close()  # A cancelled request is neither a success nor a failure.
 
     def _begin(self) -> None:
         endpoint, now = self._endpoint, self._clock.now()
@@ -148,7 +133,3 @@ class SelectedInstance:
             elapsed = now - attempt.since
             attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now)
         attempt.close()
-
-    def _cancel(self) -> None:
-        if self._attempt is not None:
-            self._attempt.close()

@@ -21,8 +21,8 @@ from functools import partial
 from typing import NamedTuple
 
 from microos._base.callbacks import do_nothing
+from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import Outcome, OutcomeWaiter
-from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall
@@ -32,14 +32,14 @@ from microos.rpc.messages import ResponseFrame
 
 
 def post_request(
-    kernel: Kernel,
+    calls: CallDriver,
     call: OutgoingCall,
     body: bytes,
     to: RoutedAttempt,
     done: Callable[[Outcome], None],
 ) -> Callable[[], None]:
     """Send an idempotent call or one of its hedges, and return a function that cancels it."""
-    return kernel.calls.post(
+    return calls.post(
         to.node_id,
         call.endpoint,
         body,
@@ -75,11 +75,11 @@ class HedgedRequest:
         waiter: Wakes the task that is awaiting the outcome.
     """
 
-    def __init__(self, request: HedgeableRequest, waiter: OutcomeWaiter, kernel: Kernel) -> None:
+    def __init__(self, request: HedgeableRequest, waiter: OutcomeWaiter, calls: CallDriver) -> None:
         self._request = request
         self._waiter = waiter
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self._calls = calls
+        self._clock = calls.scheduler
         self._is_request_in_flight = True
         self._in_flight: dict[RoutedAttempt, tuple[int, Callable[[], None]]] = {}
         """Maps each hedge in flight to its attempt number and a function that cancels it."""
@@ -111,7 +111,7 @@ class HedgedRequest:
         call.attempt += 1
         hedge = self.newest = RoutedAttempt(endpoint, candidate, now)
         self._in_flight[hedge] = call.attempt, do_nothing
-        cancel = post_request(self._kernel, call, body, hedge, partial(self._ended, hedge))
+        cancel = post_request(self._calls, call, body, hedge, partial(self._ended, hedge))
         if hedge in self._in_flight:  # Otherwise `_ended` has already been called.
             self._in_flight[hedge] = call.attempt, cancel
 
@@ -119,17 +119,18 @@ class HedgedRequest:
         """Process the outcome of one hedge."""
         number, _ = self._in_flight.pop(hedge)
         now, request = self._clock.now(), self._request
-        if not self._waiter.is_settled and not self._defers_to_others(hedge, outcome):
-            request.call.instance = hedge.instance
-            self._waiter.settle(outcome)
-            request.cancel()
-            # The hedged request started later but finished first, so count the original attempt as
-            # a timeout.
-            request.attempt.timed_out(now)
-        if isinstance(outcome, MicroosError):
-            hedge.failed(outcome, now)
-        else:
-            hedge.record_response(outcome.load, now)
+        with request.endpoint.view.lock:
+            if not self._waiter.is_settled and not self._defers_to_others(hedge, outcome):
+                request.call.instance = hedge.instance
+                self._waiter.settle(outcome)
+                request.cancel()
+                # The hedged request started later but finished first, so count the original
+                # attempt as a timeout.
+                request.attempt.timed_out(now)
+            if isinstance(outcome, MicroosError):
+                hedge.failed(outcome, now)
+            else:
+                hedge.record_response(outcome.load, now)
         span = request.call.span
         error = span._describe(outcome) if isinstance(outcome, MicroosError) else ""
         self._close(hedge, number, error)
@@ -160,8 +161,9 @@ class HedgedRequest:
         self._is_request_in_flight = False
         if not self._defers_to_others(self._request.attempt, error):
             raise error
-        self._request.attempt.failed(error, self._clock.now())
-        self._waiter = self._kernel.calls.scheduler.waiter()
+        with self._request.endpoint.view.lock:
+            self._request.attempt.failed(error, self._clock.now())
+        self._waiter = self._clock.waiter()
         return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:

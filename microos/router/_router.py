@@ -16,15 +16,18 @@ from functools import partial
 from typing import Any
 
 from microos._base import limits
-from microos._base.handle import Executor, Handle, run_inline
+from microos._base.handle import Handle, run_inline
 from microos._base.types import is_in_region
 from microos._cluster.calls.outgoing import CallerStreams
+from microos._cluster.data_path.paths import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
+from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
+from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
 from microos.errors import LimitError, UnavailableError
 from microos.gossip.members import MemberState
-from microos.router._call import CallDispatcher
+from microos.router._call import CallDispatcher, DispatchContext
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance, rank
 from microos.router._middleware import CallMiddleware, EndpointContract
@@ -34,6 +37,9 @@ from microos.router._selection import InstanceSelector
 from microos.router._split import SplitOutcomes, TrafficSplit
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 from microos.router._view import EndpointView, ServiceView
+
+LOCK_TIMEOUT = 0.1
+"""Seconds that a membership change waits for another thread to release a service's view."""
 
 
 class Router(Handle):
@@ -62,7 +68,7 @@ class Router(Handle):
         middleware: Sequence[CallMiddleware] = (),
         timeout: float,
         zone: str = "",
-        executor: Executor = run_inline,
+        adapter: Adapter = SameLoopAdapter(),  # noqa: B008 - it has no state
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -77,9 +83,24 @@ class Router(Handle):
         self._reports = FailureReports(kernel)
         self._callers = 1
         self._callers_in_zone = 1.0
-        self._caller = CallDispatcher(
-            kernel, self._random, self._endpoint, middleware, timeout, executor
+        durations = SpanDurations(
+            kernel.telemetry.metrics,
+            "microos_rpc_duration_seconds",
+            "Client-side call latency, including all retries.",
+            "endpoint",
         )
+        self._shared = DispatchContext(
+            self._endpoints,
+            self._endpoint,
+            timeout,
+            self._random,
+            kernel.access,
+            kernel.telemetry.recorder,
+            durations,
+        )
+        self._loop_middleware = [adapt_middleware(m, SameLoopAdapter()) for m in middleware]
+        adapted = [adapt_middleware(each, adapter) for each in middleware]
+        self._caller = CallDispatcher(self._shared, kernel.calls, adapted, adapter.run_function)
         # Register this after service discovery's callback, because it reads the catalog that the
         # discovery callback updates.
         kernel.members.on_change(self._update_members)
@@ -119,7 +140,8 @@ class Router(Handle):
             )
         self._policies[pattern] = policy
         for endpoint in self._endpoints.values():
-            endpoint.set_policy(self._policy(endpoint.name))
+            with endpoint.view.lock:
+                endpoint.set_policy(self._policy(endpoint.name))
 
     def _call(
         self,
@@ -156,6 +178,16 @@ class Router(Handle):
         """
         return self._caller.call(contract, arguments, timeout, key, only, streams)
 
+    def _call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:
+        """Like `_call`, but for `DataPaths.run`, and with all arguments passed by position."""
+        if path is None:
+            return self._caller.call(*call)
+        dispatcher: CallDispatcher | None = path.parts.get(self)
+        if dispatcher is None:
+            dispatcher = CallDispatcher(self._shared, path.calls, self._loop_middleware, run_inline)
+            path.parts[self] = dispatcher
+        return dispatcher.call(*call)
+
     def select(
         self, service: str, *, key: str | None = None, after: SelectedInstance | None = None
     ) -> SelectedInstance:
@@ -189,27 +221,28 @@ class Router(Handle):
             http://127.0.0.1:8080/invoices
         """
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()
-        earlier = () if after is None else (*after._earlier, after)
-        if after is None:
-            endpoint.view.budget.record_call(now)
-        else:
-            retry = endpoint.policy.retry
-            if (
-                retry is None
-                or len(earlier) >= retry.attempts
-                or not endpoint.view.budget.take(now, retry.budget)
-            ):
-                raise UnavailableError(
-                    f"the request to {service!r} was not retried: the retry limit or retry budget "
-                    "is exhausted; increase the limits with Policy(retry=...)",
-                    reason="retries",
-                )
-            endpoint.retries += 1
-        tried = {choice.instance.node: False for choice in earlier}
-        only = endpoint.view.select(None, key, {}, self._random)
-        best = endpoint.choose(now, key=key, only=only, tried=tried, declined={})
-        assert best is not None  # None is only returned if `declined` is non-empty.
-        return SelectedInstance(endpoint, best, self._clock, earlier)
+        with endpoint.view.lock:
+            earlier = () if after is None else (*after._earlier, after)
+            if after is None:
+                endpoint.view.budget.record_call(now)
+            else:
+                retry = endpoint.policy.retry
+                if (
+                    retry is None
+                    or len(earlier) >= retry.attempts
+                    or not endpoint.view.budget.take(now, retry.budget)
+                ):
+                    raise UnavailableError(
+                        f"the request to {service!r} was not retried: the retry limit or retry "
+                        "budget is exhausted; increase the limits with Policy(retry=...)",
+                        reason="retries",
+                    )
+                endpoint.retries += 1
+            tried = {choice.instance.node: False for choice in earlier}
+            only = endpoint.view.select(None, key, {}, self._random)
+            best = endpoint.choose(now, key=key, only=only, tried=tried, declined={})
+            assert best is not None  # None is only returned if `declined` is non-empty.
+            return SelectedInstance(endpoint, best, self._clock, earlier)
 
     def explain(self, endpoint: str) -> tuple[RankedInstance, ...]:
         """Return an endpoint's instances, best first, with the reasons for their ranking.
@@ -220,7 +253,9 @@ class Router(Handle):
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        return tuple(row.ranked for row in rank(self._endpoint(endpoint), self._clock.now()))
+        found = self._endpoint(endpoint)
+        with found.view.lock:
+            return tuple(row.ranked for row in rank(found, self._clock.now()))
 
     def statistics(self) -> RouterStatistics:
         """Return statistics for the endpoints that this node has called, and their instances."""
@@ -258,7 +293,7 @@ class Router(Handle):
 
     def _outcomes(self) -> dict[str, dict[str, SplitOutcomes]]:
         """Return recent call and error counts, keyed by split name and then by version or label."""
-        return {name: split.outcomes for name, split in self._splits.items()}
+        return {name: dict(split.outcomes) for name, split in self._splits.items()}
 
     # Services and endpoints.
 
@@ -284,6 +319,16 @@ class Router(Handle):
             self._update(view)
 
     def _update(self, view: ServiceView) -> None:
+        # A signal handler that is closing the node may have interrupted the lock's holder.
+        if not view.lock.acquire(timeout=LOCK_TIMEOUT):
+            self._clock.call_at(self._clock.now() + 10 * LOCK_TIMEOUT, partial(self._update, view))
+            return
+        try:
+            self._sync(view)
+        finally:
+            view.lock.release()
+
+    def _sync(self, view: ServiceView) -> None:
         instances = self._discovery.instances(view.service)
         view.sync(
             instances,
@@ -314,10 +359,12 @@ class Router(Handle):
             view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
-            view.balancer.on_failing = partial(self._reports.add, service)
+            view.balancer.on_failing = partial(
+                self._kernel.tasks.portal.marshal(self._reports.add), service
+            )
             view.splits = self._splits_for(service)
             self._update(view)
-        observe = partial(self._kernel.telemetry.emit, "router")
+        observe = partial(self._kernel.tasks.portal.marshal(self._kernel.telemetry.emit), "router")
         endpoint = EndpointView(name, view, self._policy(name), self._random, observe)
         self._endpoints[name] = view.endpoints[name] = endpoint
         return endpoint
@@ -348,21 +395,26 @@ class Router(Handle):
         assert len(self._known) <= limits.ROUTER_SERVICES
         assert sum(len(view.endpoints) for view in self._services.values()) == len(self._endpoints)
         for view in self._services.values():
-            view.check()
+            with view.lock:
+                view.check()
 
 
 def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
-    return [
-        InstanceStatistics(
-            service=view.service,
-            node=candidate.node_id,
-            in_flight=candidate.in_flight,
-            suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
-            breakers={
-                endpoint.name: endpoint.circuits.states()[candidate.node_id]
-                for _, endpoint in sorted(view.endpoints.items())
-                if endpoint.circuits is not None and candidate.node_id in endpoint.circuits.states()
-            },
-        )
-        for candidate in sorted(view.balancer.candidates, key=lambda candidate: candidate.node_id)
-    ]
+    with view.lock:
+        return [
+            InstanceStatistics(
+                service=view.service,
+                node=candidate.node_id,
+                in_flight=candidate.in_flight,
+                suspect=candidate.is_gossip_suspect or now < candidate.suspect_until,
+                breakers={
+                    endpoint.name: endpoint.circuits.states()[candidate.node_id]
+                    for _, endpoint in sorted(view.endpoints.items())
+                    if endpoint.circuits is not None
+                    and candidate.node_id in endpoint.circuits.states()
+                },
+            )
+            for candidate in sorted(
+                view.balancer.candidates, key=lambda candidate: candidate.node_id
+            )
+        ]

@@ -12,6 +12,7 @@ were implemented as ordinary middleware, it wouldn't see timeouts imposed by out
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from threading import RLock
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -90,6 +91,8 @@ class ServiceView:
 
     def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
+        self.lock = RLock()
+        """Guards this view and its endpoints, which all of the node's data paths share."""
         self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
@@ -212,7 +215,7 @@ def _suggestion(name: str, names: Collection[str]) -> str:
         return ""
     from difflib import get_close_matches  # Rarely needed, so imported lazily.
 
-    close = get_close_matches(name, names, 1)
+    close = get_close_matches(name, list(names), 1)
     return f"did you mean {close[0]!r}?" if close else ""
 
 
@@ -603,9 +606,10 @@ class RoutedAttempt:
         number, self._number = self._number, 0
         if not number:
             return
-        self._balancer.ended(self._candidate, number)
-        if self._permit is not None:
-            self._permit.dropped()
+        with self._endpoint.view.lock:
+            self._balancer.ended(self._candidate, number)
+            if self._permit is not None:
+                self._permit.dropped()
 
     def _record_failure(self, weight: float, now: float, failure: str) -> None:
         self._endpoint.last_failure = failure

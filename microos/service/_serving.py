@@ -40,6 +40,7 @@ from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
 from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._base.scheduler import Scheduler
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
@@ -70,12 +71,20 @@ from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 Function = Callable[..., Awaitable[Any]]
 
 
+def _exit_as_failure(error: BaseException) -> SystemExit:
+    if isinstance(error, SystemExit):  # A handler must not terminate the process.
+        return error
+    raise error
+
+
 class HandlerRunner(NamedTuple):
     """The context for running handlers in either the event loop or a worker thread."""
 
     adapter: Adapter
     node: Any
     """The object that `current_node()` returns inside the handlers."""
+    to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
+    """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
 
 
 class HandlerCall(msgspec.Struct):
@@ -150,13 +159,14 @@ def serve_endpoints(
     *,
     application: "HandlerRunner",
     threads: "HandlerRunner",
-    clock: Clock,
+    clock: Scheduler,
     observe: Callable[[str, object], None],
     entropy: Callable[[int], bytes],
     middleware: Sequence[Middleware] = (),
     settings: RpcSettings,
     access: Authorizer,
     instances: Callable[[str], int] = lambda service: 1,
+    only: Callable[[Service, Endpoint], bool] = lambda service, endpoint: True,
 ) -> dict[str, Handler]:
     """Return a request handler for every endpoint of these services, keyed by endpoint name.
 
@@ -168,6 +178,7 @@ def serve_endpoints(
         middleware: The `handler` middleware, outermost first.
         access: Authorizes incoming calls.
         instances: Returns how many instances of a service share its rate limits.
+        only: Selects the endpoints.
 
     Raises:
         ValueError: If two services have the same name.
@@ -186,6 +197,8 @@ def serve_endpoints(
         )
         load = ConcurrencyLimiter(service.name, clock) if service.adaptive_limit else None
         for endpoint in service._endpoints.values():
+            if not only(service, endpoint):
+                continue
             runner = application if is_async(endpoint.handler) else threads
             if service._is_reserved:
                 runner = HandlerRunner(SameLoopAdapter(), None)
@@ -214,7 +227,7 @@ def _bind(
     node: Any,
     boundary: "_ErrorBoundary",
     middleware: Sequence[Middleware],
-    clock: Clock,
+    clock: Scheduler,
     idle: float,
     access: Authorizer,
 ) -> Handler:
@@ -328,6 +341,7 @@ def _bind(
                 incoming.token,
                 scope=endpoint.scope,
                 public=endpoint.public,
+                in_node=clock.in_node,
             )
         metadata = Metadata(incoming.metadata) if incoming.metadata else NO_METADATA
         call = Call(
@@ -349,8 +363,9 @@ def _bind(
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)
-            except (Exception, SystemExit) as error:  # A handler must not terminate the process.
-                failure = boundary.error_for_caller(endpoint, error)
+            except BaseException as error:
+                cause = error if isinstance(error, Exception) else runner.to_failure(error)
+                failure = boundary.error_for_caller(endpoint, cause)
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
                 raise failure  # noqa: B904 - it has its cause

@@ -104,6 +104,9 @@ class Local:
                 results.append(error)
         return results
 
+    def in_caller(self, method: Callable[..., Any], *arguments: Any, weak: bool = False) -> Any:
+        return getattr(self, method.__name__)(*arguments)
+
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
         kernel = SimpleNamespace(access=Authorizer("", lambda denial: None), runtime=runtime)

@@ -127,6 +127,38 @@ OPERATIONS: dict[str, Callable[[microos.Node], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
+def test_an_asyncio_task_cancelled_after_any_iteration_leaves_nothing_behind(name: str) -> None:
+    operation = OPERATIONS[name]
+
+    async def main() -> None:
+        async with aio.open(shop, settings=LOCAL) as node:
+            await node.wait_ready()
+            for _ in range(3):  # Open sessions first.
+                await operation(node)
+            await asyncio.sleep(0.1)
+            tasks_before, iterations = in_node(node, tasks), 1
+            while True:
+                task = asyncio.ensure_future(operation(node))
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+                if not task.cancel():
+                    break
+                await asyncio.wait([task], timeout=WAIT)
+                assert task.cancelled() or task.exception() is None
+                iterations += 1 + iterations // 8
+
+            async with asyncio.timeout(WAIT):
+                while (  # noqa: ASYNC110
+                    busy_queues(node) or in_node(node, tasks) - tasks_before or +running
+                ):
+                    await asyncio.sleep(0.01)
+            assert iterations > 1
+            await operation(node)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", [name for name in OPERATIONS if not name.startswith("call")])
 def test_an_asyncio_task_cancelled_at_any_step_leaves_nothing_behind(name: str) -> None:
     operation = OPERATIONS[name]
     cancelled = steps = 0

@@ -68,7 +68,7 @@ def test_each_front_end_has_each_method_with_the_same_parameters(name: str, meth
             assert [p.kind for p in found.parameters.values()] == [
                 p.kind for p in list(expected.parameters.values())[1:]
             ]
-        adapter._loop.close()
+        adapter.loop.close()
 
     trio.run(front_ends)
     stub_name = blocking_stub.RENAMED.get(method, method)

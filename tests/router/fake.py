@@ -11,6 +11,7 @@ import trio
 
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
+from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.kernel import Kernel
@@ -103,6 +104,8 @@ class FakeKernel:
     def __init__(self, numbers: range, *, service: str = "shop", seed: int = 0) -> None:
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.readiness = self
+        self.tasks = self.portal = self
+        self.marshal = lambda function: function
         self.metrics = Registry()
         self.recorder = new_recorder()
         self.health = FakeHealth()
@@ -125,6 +128,7 @@ class FakeKernel:
             disk=cast(Any, None),
             observe=lambda source, diagnostic: self.diagnostics.append(diagnostic),
         )
+        self.scheduler = TrioScheduler(self.runtime.clock)
         for number in numbers:
             self.join(number, service)
 

@@ -63,6 +63,7 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
     config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
+    config.data_paths = []
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+import msgspec
 import trio
 
 from microos._base.types import FencingToken, NodeId
@@ -159,6 +160,8 @@ class NodesSimulation(Layer):
                 if core is not None:
                     core.check()
                 machine.node._kernel.calls.check()
+                for path in machine.node._kernel.paths.open:
+                    path.calls.check()
         self.sim.after(CHECK_EVERY * (16 if self.config.ballast else 1), self._check)
 
     def _final(self) -> None:
@@ -236,7 +239,10 @@ class NodesSimulation(Layer):
             if machine.process is process and machine.node is not None:
                 self._checker.on_diagnostic(process, machine.node, source, note)
 
-        runtime = machine.runtime(process, observe)
+        runtime = msgspec.structs.replace(
+            machine.runtime(process, observe),
+            simulates_data_path=machine.number in self.config.data_paths,
+        )
         service, workload = self._workload(machine, process)
         try:
             async with (

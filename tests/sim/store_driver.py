@@ -57,7 +57,8 @@ class _HeapKernel:
         self.owner = ReplicaOwner(host.id, host.boot_id)
         self.calls = calls
         # This object stands in for all other parts of the kernel.
-        self.members = self.adverts = self.ring = self.machines = self
+        self.members = self.adverts = self.ring = self.machines = self.paths = self
+        self.open = ()
         self.tasks = self.telemetry = self.readiness = self.shutdown = self
         self.views = views
         self.metrics = Registry()

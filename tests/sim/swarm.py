@@ -168,6 +168,8 @@ class Config(msgspec.Struct, kw_only=True):
     logins_ns: int = 0
     """Mean think time of the login workload, or 0 to disable it."""
 
+    data_paths: list[int] = []
+    """The nodes whose calls and store operations use a data path, as they do under asyncio."""
     front_ends: list[FrontEnd] = []
     """The front end of each node. If empty, all of them use trio."""
     slow_ns: int = 0
@@ -245,6 +247,9 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/applications")
     if layer == "node" and chance.random() < 0.5:
         plan += _applications(chance, config)
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/data paths")
+    if layer != "cores" and chance.random() < 0.7:
+        config.data_paths = [node for node in range(nodes) if chance.random() < 0.75]
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})

@@ -17,7 +17,7 @@ The simulator's `cores` layer runs this class on its event heap (`tests/sim/call
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from math import inf
@@ -38,6 +38,7 @@ from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outco
 from microos._cluster.calls.peer import CallPeer, DeferredResponder, InlineHandler, PendingCall
 from microos._cluster.calls.task_pool import TaskPool
 from microos._cluster.statistics import QueueStatistics
+from microos._net.data_connection import DataConnection
 from microos._security.access import actor
 from microos.errors import (
     MicroosError,
@@ -89,10 +90,12 @@ class CallDriver:
         self._send = send
         self._is_backlogged = is_backlogged
         self._on_error = on_error
-        self._name_of = name_of
+        self.name_of = name_of
         self._ids = count(1)
         self._arriving = ReassemblyTotal()
         self._peers: dict[NodeId, CallPeer] = {}
+        self._attached: dict[CallPeer, None] = {}
+        """The peers of data connections."""
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
         self._streams = CallStreams(scheduler, self.post, self._pump)
@@ -133,6 +136,11 @@ class CallDriver:
         if while_draining:
             self.handlers.undrained[endpoint] = None
 
+    @property
+    def loop_endpoints(self) -> Collection[str]:
+        """The endpoints whose handlers run in this driver's event loop."""
+        return self._handlers.keys()
+
     def serve_inline(self, endpoint: str, handler: InlineHandler) -> None:
         """Register an inline handler for an internal endpoint. It must be fast and never block."""
         assert endpoint not in self._inline
@@ -171,9 +179,23 @@ class CallDriver:
             on_start: Called with the peer and the call ID before the call is sent.
         """
         if peer is None:
-            peer = self._peers.get(node_id)
-            if peer is None:
-                peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
+            peer = self._peer_for(node_id, endpoint)
+        flags |= call_depth.get() << DEPTH_SHIFT
+        if peer is None:
+            return self._relay(
+                node_id,
+                endpoint,
+                body,
+                deadline,
+                done,
+                attempt=attempt,
+                metadata=metadata and dict(metadata),
+                flags=flags,
+                span=span,
+                token=token,
+                gather=gather,
+                fail_if_peer_dead=fail_if_peer_dead,
+            )
         try:
             id = peer.connection.call(
                 endpoint,
@@ -182,7 +204,7 @@ class CallDriver:
                 now=self.scheduler.now(),
                 attempt=attempt,
                 metadata=metadata,
-                flags=flags | call_depth.get() << DEPTH_SHIFT,
+                flags=flags,
                 span=span,
                 token=token,
             )
@@ -204,6 +226,15 @@ class CallDriver:
                 self._pump(peer)
 
         return cancel
+
+    def _peer_for(self, node_id: NodeId, endpoint: str) -> CallPeer | None:
+        """Return the connection for a call, or None to pass the call to `_relay`."""
+        peer = self._peers.get(node_id)
+        if peer is None:
+            peer = self._peers[node_id] = CallPeer(node_id, self._ids, self._arriving)
+        return peer
+
+    _relay: Callable[..., Callable[[], None]]
 
     def attempt(
         self,
@@ -270,13 +301,30 @@ class CallDriver:
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
         """
-        peer = self._peer_of(node_id, boot)
+        self._receive(self._peer_of(node_id, boot), bodies)
+
+    def _receive(self, peer: CallPeer, bodies: list[bytes]) -> None:
         receive, now = peer.connection.receive, self.scheduler.now()
         try:
             for body in bodies:
                 receive(body, now)
         finally:
             self._pump(peer)
+
+    def attach(self, data: DataConnection) -> CallPeer:
+        """Start exchanging frames on a data connection."""
+        peer = CallPeer(data.node_id, self._ids, self._arriving)
+        peer.boot, peer.service, peer.data, peer.linked = data.boot, data.service, data, True
+        self._attached[peer] = None
+
+        def on_lost() -> None:
+            del self._attached[peer]
+            self._end(peer)
+
+        data.on_frames, data.drained = partial(self._receive, peer), partial(self._pump, peer)
+        data.on_lost = on_lost
+        data.start()
+        return peer
 
     def service_of(self, node_id: NodeId) -> str:
         """Return the primary service from a peer's link handshake, or an empty string."""
@@ -292,8 +340,10 @@ class CallDriver:
     def link_lost(self, node_id: NodeId, boot: BootId) -> None:
         """Fail outgoing calls to the peer with `UncertainError`, and cancel its incoming calls."""
         peer = self._peers.get(node_id)
-        if peer is None or peer.boot != boot:
-            return
+        if peer is not None and peer.boot == boot:
+            self._end(peer)
+
+    def _end(self, peer: CallPeer) -> None:
         peer.linked = False
         peer.connection.end()
         self._pump(peer)
@@ -306,23 +356,23 @@ class CallDriver:
         The node may just be overloaded, so its link is left open and local handlers continue to
         serve the calls that it sent.
         """
-        peer = self._peers.get(node_id)
-        if peer is None or not peer.linked:
-            return
-        for id, pending in list(peer.waiting.items()):
-            fails = pending.fail_if_peer_dead
-            if not (fails() if callable(fails) else fails):
+        for peer in [self._peers.get(node_id), *self._attached]:
+            if peer is None or peer.node_id != node_id or not peer.linked:
                 continue
-            if peer.waiting.pop(id, None) is not None:
-                peer.connection.cancel(id)
-                pending.done(
-                    UncertainError(
-                        f"{self._name_of(node_id)} failed before responding; the call may have "
-                        "been executed, so retry only if it is idempotent",
-                        reason="connection_lost",
+            for id, pending in list(peer.waiting.items()):
+                fails = pending.fail_if_peer_dead
+                if not (fails() if callable(fails) else fails):
+                    continue
+                if peer.waiting.pop(id, None) is not None:
+                    peer.connection.cancel(id)
+                    pending.done(
+                        UncertainError(
+                            f"{self.name_of(node_id)} failed before responding; the call may have "
+                            "been executed, so retry only if it is idempotent",
+                            reason="connection_lost",
+                        )
                     )
-                )
-        self._pump(peer)
+            self._pump(peer)
 
     def dial_failed(self, node_id: NodeId, reason: str) -> None:
         """Fail the calls that were queued while dialing. None of them has been sent."""
@@ -331,15 +381,8 @@ class CallDriver:
             return
         early, peer.early = peer.early, []
         for frame in early:
-            peer.connection.unsent(frame, self._unreachable(node_id, reason))
+            peer.connection.unsent(frame, _unreachable(self.name_of(node_id), reason))
         self._pump(peer)
-
-    def _unreachable(self, node_id: NodeId, reason: str) -> UnavailableError:
-        return UnavailableError(
-            f"not connected to {self._name_of(node_id)} ({reason}); the request was not sent, so "
-            "it is safe to retry on this or another node",
-            reason="connection_lost",
-        )
 
     def _peer_of(self, node_id: NodeId, boot: BootId) -> CallPeer:
         """Return the `CallPeer` for a process, failing any calls made before its node restarted."""
@@ -391,16 +434,21 @@ class CallDriver:
         if connection.deadline < self._next:
             self._next = connection.deadline
             self._alarm.moved()
-        if (
-            not (peer.linked or peer.waiting or peer.scopes)
-            and self._peers.get(peer.node_id) is peer
-        ):
+        if peer.waiting or peer.scopes:
+            return
+        if peer.data is not None:
+            if peer.data.is_retired and peer.linked:
+                peer.data.close()
+        elif not peer.linked and self._peers.get(peer.node_id) is peer:
             del self._peers[peer.node_id]
 
     def _resume(self, peer: CallPeer) -> bool:
         """Resume work that backpressure had paused, and return whether there was any."""
         connection = peer.connection
-        if peer.other is None and self._is_backlogged(peer.node_id, partial(self._pump, peer)):
+        if peer.data is not None:
+            if peer.data.transport is not None and peer.data.transport.is_backlogged:
+                return False
+        elif peer.other is None and self._is_backlogged(peer.node_id, partial(self._pump, peer)):
             return False
         was_blocked = connection.is_blocked
         connection.resume(self.scheduler.now())
@@ -458,6 +506,9 @@ class CallDriver:
             self.scheduler.call_soon(partial(self._pump, peer))
 
     def _forward(self, peer: CallPeer, frames: Sequence[bytes]) -> None:
+        if peer.data is not None:
+            peer.data.send(frames)
+            return
         other = peer.other
         if other is not None:
             now = self.scheduler.now()
@@ -470,7 +521,7 @@ class CallDriver:
             peer.early += frames[:taken]
         for frame in frames[taken:]:
             reason = "the peer's address is unknown, or a recent connection attempt failed"
-            peer.connection.unsent(frame, self._unreachable(peer.node_id, reason))
+            peer.connection.unsent(frame, _unreachable(self.name_of(peer.node_id), reason))
 
     def _wake(self) -> None:
         """Expire all calls whose deadline has passed."""
@@ -538,36 +589,38 @@ class CallDriver:
         """
         self.handlers.draining = True
         with self.scheduler.timeout_at(until):
-            while self.handlers.running > len(self.handlers.undrained_scopes) or any(
+            while any(self.handlers.scopes.values()) or any(
                 peer.connection.has_queued_responses for peer in self._all_peers()
             ):
                 self.handlers.progressed = trio.Event()
                 await self.handlers.progressed.wait()
+        self.cancel_handlers()
+
+    def cancel_handlers(self) -> None:
+        """Cancel the handlers that `drain` waits for, and reject the calls that haven't started."""
         for peer in self._all_peers():
             for id, scope in list(peer.scopes.items()):
                 if scope is None:  # The handler hasn't started yet.
                     del peer.scopes[id]
                     peer.connection.fail(id, self.handlers.rejection("the handler"), None)
-                elif scope not in self.handlers.undrained_scopes:
+                elif self.handlers.scopes[scope]:
                     scope.cancel()
             self._pump(peer)
 
     def _all_peers(self) -> list[CallPeer]:
-        peers = list(self._peers.values())
+        peers = [*self._peers.values(), *self._attached]
         return peers + [peer.other for peer in peers if peer.other is not None]
 
-    def queues(self) -> tuple[QueueStatistics, ...]:
-        pending = max((len(peer.waiting) for peer in self._peers.values()), default=0)
+    def queues(self, others: Iterable[CallDriver] = ()) -> tuple[QueueStatistics, ...]:
+        """Return the combined statistics of this driver and those of the node's data paths."""
+        drivers = [self, *others]
+        pending = max((len(p.waiting) for each in drivers for p in each._all_peers()), default=0)
+        timeouts = sum(each._queue_timeouts for each in drivers)
+        rejected = sum(each.handlers.rejected_count for each in drivers)
         bound = limits.RPC_CALLS_MAX
         return (
-            QueueStatistics("calls.pending", pending, bound, "wait", self._queue_timeouts),
-            QueueStatistics(
-                "calls.running",
-                self.handlers.running,
-                bound,
-                "reject",
-                self.handlers.rejected_count,
-            ),
+            QueueStatistics("calls.pending", pending, bound, "wait", timeouts),
+            QueueStatistics("calls.running", self.handlers.running, bound, "reject", rejected),
         )
 
     def check(self) -> None:
@@ -580,4 +633,12 @@ class CallDriver:
 def _caller_disconnected(id: int) -> UncertainError:
     return UncertainError(
         f"the stream is closed because call {id} was cancelled", reason="connection_lost"
+    )
+
+
+def _unreachable(name: str, reason: str) -> UnavailableError:
+    return UnavailableError(
+        f"not connected to {name} ({reason}); the request was not sent, so it is safe to retry on "
+        "this or another node",
+        reason="connection_lost",
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
@@ -11,14 +12,17 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.handle import call_depth
+from microos._base.scheduler import Cancellable
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.peer import CallPeer
 from microos._cluster.calls.streams import ItemSender
-from microos._cluster.calls.task_pool import TaskPool
+from microos._cluster.calls.task_pool import JobRunner
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
 from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, HandlerResponse, LoadReport
+
+HandlerResult = bytes | HandlerResponse | MicroosError
 
 DRAINING = 1
 """The `LoadReport` flag indicating that this node no longer accepts service calls."""
@@ -42,16 +46,22 @@ class HandlerSupervisor:
     def __post_init__(self) -> None:
         self._running: dict[str, int] = {}
         """The number of running handlers of each service."""
-        self.workers: TaskPool | None = None
+        self._running_elsewhere: dict[str, int] = {}
+        """The same for the node's other supervisor, which runs in another thread."""
+        self.workers: JobRunner | None = None
         """The worker pool, or None if the node isn't running."""
         self.undrained: dict[str, None] = {}
         """The endpoints that continue to be served during shutdown."""
-        self.undrained_scopes: set[trio.CancelScope] = set()
-        """The cancel scopes of the running handlers for `undrained` endpoints."""
+        self.scopes: dict[Cancellable, bool] = {}
+        """The cancel scope of each running handler, and whether shutdown waits for it."""
         self.draining = False
         self.progressed = trio.Event()
         """Set to prompt `CallDriver.drain` to recheck whether draining is complete."""
         self.rejected_count = 0
+
+    def pair_with(self, other: HandlerSupervisor) -> None:
+        """Make both supervisors include each other's handlers in their counts and load reports."""
+        self._running_elsewhere, other._running_elsewhere = other._running, self._running
 
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
         """Start the handler of a call, or reject the call if the node is stopping."""
@@ -79,14 +89,14 @@ class HandlerSupervisor:
     @property
     def running(self) -> int:
         """The number of running handlers."""
-        return sum(self._running.values())
+        return sum(self.running_by_service().values())
 
     def running_by_service(self) -> dict[str, int]:
         """Return the number of running handlers per service, omitting idle services."""
-        return dict(self._running)
+        return dict(Counter(dict(self._running)) + Counter(dict(self._running_elsewhere)))
 
     async def _handle(
-        self, scope: trio.CancelScope, peer: CallPeer, call: CallArrived, handler: Handler
+        self, scope: Cancellable, peer: CallPeer, call: CallArrived, handler: Handler
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
         started = self._clock.now()
@@ -103,10 +113,8 @@ class HandlerSupervisor:
             return  # The call was cancelled or timed out before its handler started.
         service = call.endpoint.rpartition(".")[0]
         self._running[service] = self._running.get(service, 0) + 1
-        if call.endpoint in self.undrained:
-            self.undrained_scopes.add(scope)
-        result: bytes | HandlerResponse | None = None
-        failure: MicroosError | None = None
+        self.scopes[scope] = call.endpoint not in self.undrained
+        result: HandlerResult | None = None
         try:
             result = await handler(
                 IncomingCall(
@@ -124,32 +132,40 @@ class HandlerSupervisor:
                 )
             )
         except MicroosError as error:
-            failure = error
+            result = error
         except Exception as error:
-            failure = self.remote_error(call.endpoint, error)
+            result = self.remote_error(call.endpoint, error)
         finally:
             left = self._running[service] - 1
             if left:
                 self._running[service] = left
             else:
                 del self._running[service]
-            self.undrained_scopes.discard(scope)
-            if self.draining:
-                self.progressed.set()
             if call.flags:
                 peer.streams.pop((False, call.id), None)
                 peer.readers.pop(call.id, None)
             is_awaited = peer.scopes.pop(call.id, None) is not None
-        if not is_awaited:
-            return  # The call was cancelled or timed out, so no response is needed.
+            try:
+                if is_awaited and result is not None:  # Otherwise the call was cancelled.
+                    left += self._running_elsewhere.get(service, 0)
+                    self._respond(peer, call.id, result, left, started)
+            finally:
+                # This comes last, because the node's thread may be waiting for the response.
+                del self.scopes[scope]
+                if self.draining:
+                    self.progressed.set()
+
+    def _respond(
+        self, peer: CallPeer, id: int, result: HandlerResult, running: int, started: float
+    ) -> None:
         took = int((self._clock.now() - started) * 1e6)
-        load = LoadReport(left, took, 1, DRAINING if self.draining else 0)
-        if failure is not None:
-            peer.connection.fail(call.id, failure, load)
-        elif type(result) is bytes:
-            peer.connection.respond(call.id, result, load)
+        load = LoadReport(running, took, 1, DRAINING if self.draining else 0)
+        if isinstance(result, bytes):
+            peer.connection.respond(id, result, load)
         elif isinstance(result, HandlerResponse):
-            peer.connection.respond(call.id, result.body, load, result.metadata)
+            peer.connection.respond(id, result.body, load, result.metadata)
+        else:
+            peer.connection.fail(id, result, load)
         self._pump_soon(peer)
 
     def rejection(self, endpoint: str) -> UnavailableError:

@@ -7,11 +7,12 @@ from itertools import count
 from typing import Any
 
 import msgspec
-import trio
 
+from microos._base.scheduler import Cancellable
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._net.data_connection import DataConnection
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
 from microos.rpc.reassembly import ReassemblyTotal
@@ -38,7 +39,7 @@ class CallPeer:
         self.early: list[bytes] = []
         """Frames queued before the link was established. They are never sent if the dial fails."""
         self.waiting: dict[int, PendingCall] = {}
-        self.scopes: dict[int, trio.CancelScope | None] = {}
+        self.scopes: dict[int, Cancellable | None] = {}
         """Each handler's cancel scope by call ID, or None if the handler hasn't started."""
         self.streams: dict[tuple[bool, int], ItemSender] = {}
         """The sending ends of streams, keyed by (whether this node is the caller, call ID)."""
@@ -50,9 +51,19 @@ class CallPeer:
         """Incoming calls that are deferred until the caller has read enough earlier responses."""
         self.other: CallPeer | None = None
         """The opposite end of a loopback connection."""
+        self.data: DataConnection | None = None
+        """The data connection that carries the frames, or None if they use the link."""
         self.pumping = False
         self.gathered = 0
         """The number of calls and responses waiting for the next pump."""
+
+    @property
+    def has_unsent_responses(self) -> bool:
+        """Whether a response may still be waiting to be handed to the link or to the socket."""
+        transport = None if self.data is None else self.data.transport
+        return bool(self.gathered or self.pumping or self.connection.has_queued_responses) or (
+            transport is not None and transport.is_backlogged
+        )
 
 
 class DeferredResponder:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
 from types import coroutine
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -23,6 +23,12 @@ IDLE_MAX = 64
 
 Job = Callable[..., Coroutine[Any, Any, None]]
 """An async function whose first argument is a cancel scope dedicated to it while it runs."""
+
+
+class JobRunner(Protocol):
+    """Runs each job in a task of its own, with an empty context."""
+
+    def start(self, job: Job, *arguments: Any) -> None: ...
 
 
 class TaskPool:

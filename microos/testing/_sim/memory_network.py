@@ -34,6 +34,7 @@ import trio
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.types import Address
+from microos._net.network import Buffer
 
 Gate = Callable[[Callable[[], object]], None]
 """A callable that runs a function immediately, later or never, to model a running, paused or dead
@@ -397,7 +398,7 @@ class MemoryStream:
         self._in: _Direction
         host.streams[self] = None
 
-    async def send_all(self, data: bytes) -> None:
+    async def send_all(self, data: Buffer) -> None:
         self._require_open()
         await trio.lowlevel.checkpoint()
         view = memoryview(data)
@@ -411,12 +412,12 @@ class MemoryStream:
             view = view[room:]
         self._require_open()
 
-    def send_nowait(self, data: bytes) -> int:
+    def send_nowait(self, data: Buffer) -> int:
         if self.closed or self.broken:
             return 0
         part = data[: WINDOW - self._out.outstanding]
         if part:
-            self._out.push(part)
+            self._out.push(bytes(part))
         return len(part)
 
     async def receive_some(self, max_bytes: int) -> bytes:
@@ -434,12 +435,15 @@ class MemoryStream:
         return not (self._out.is_passable() and self._in.is_passable())
 
     async def aclose(self) -> None:
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
         if self._in.unread():
             self.abort()  # As in TCP, closing with unread data resets the connection.
         elif not self.closed and not self.broken:
             self._out.push(None)
         self.end()
-        await trio.lowlevel.checkpoint()
 
     def abort(self) -> None:
         if not self.closed and not self.broken:

@@ -1,0 +1,1 @@
+"""The data path: calls and store operations that run in the application's loop or thread."""

@@ -1,0 +1,219 @@
+"""The RPC driver of a data path, which prefers its own connections to the node's links.
+
+    post ─┬─▶ data connection, if there is one ──────────────────▶ peer
+          └─▶ relay: the node's thread ─▶ link ──────────────────▶ peer
+                                  └ on the first response, dial a data connection
+
+Relaying means that no call ever waits for a data connection or fails for lack of one. It also
+covers requests to this node's own replicas and `def` handlers, which need the node's thread anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from math import inf
+from typing import Any
+
+import msgspec
+
+from microos._base.alarm import TimerAlarm
+from microos._base.callbacks import do_nothing
+from microos._base.scheduler import Scheduler
+from microos._base.types import NodeId
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.peer import CallPeer
+from microos._net.data_connection import DataConnection
+from microos._net.links import LinkManager
+from microos.errors import MicroosError, NoQuorumError, UncertainError
+from microos.rpc.messages import INTERNAL_PREFIX
+
+DIAL_INTERVAL = 1.0
+"""Minimum seconds between a successful dial and the next one to the same node."""
+
+DIAL_BACKOFF = 10.0
+"""Seconds for which calls to a node are relayed after a failed dial."""
+
+
+class PeerConnections(msgspec.Struct):
+    """A data path's connections to one node."""
+
+    loop_endpoints: Collection[str]
+    """The endpoints that the node serves in its application's event loop."""
+    to_loop: CallPeer | None = None
+    to_node: CallPeer | None = None
+
+
+class RelayedCall:
+    """A call that the node's thread makes on behalf of a data path."""
+
+    cancel: Callable[[], None] = staticmethod(do_nothing)
+    """Cancels the call. Only the node's thread uses this attribute."""
+
+
+class PathCallDriver(CallDriver):
+    """Sends and serves calls in an application's event loop or thread.
+
+    Args:
+        node: The node's own driver.
+        spawn: Starts a task in the node's thread.
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        node: CallDriver,
+        links: LinkManager,
+        spawn: Callable[[Any], object],
+        on_error: Callable[[str, Exception], None],
+    ) -> None:
+        super().__init__(
+            scheduler=scheduler, send=lambda *_: 0, on_error=on_error, name_of=node.name_of
+        )
+        self._alarm: TimerAlarm = TimerAlarm(scheduler, lambda: self._next, self._wake)
+        self._node = node
+        self._links = links
+        self._spawn = spawn
+        self._connections: dict[NodeId, PeerConnections] = {}
+        self._relayed: dict[RelayedCall, Callable[[Outcome], None]] = {}
+        self._dial_at: dict[tuple[NodeId, bool], float] = {}
+        """When a node may next be dialed for internal (True) or application endpoints.
+
+        Only the node's thread uses this attribute.
+        """
+        self._is_closed = False
+
+    def open(self, me: NodeId, service: str = "") -> None:
+        super().open(me, service)
+        self._connections[me] = PeerConnections(self.loop_endpoints, self._peers[me])
+
+    def _peer_for(self, node_id: NodeId, endpoint: str) -> CallPeer | None:
+        known = self._connections.get(node_id)
+        if known is None:
+            return None
+        peer = known.to_loop if endpoint in known.loop_endpoints else known.to_node
+        if peer is None or (peer.data is not None and peer.data.is_retired):
+            return None
+        return peer
+
+    def _relay(
+        self,
+        node_id: NodeId,
+        endpoint: str,
+        body: bytes,
+        deadline: float,
+        done: Callable[[Outcome], None],
+        **options: Any,
+    ) -> Callable[[], None]:
+        if self._is_closed:
+            done(NoQuorumError("the node has stopped; open a new node", reason="stopped"))
+            return do_nothing
+        call, scheduler = RelayedCall(), self.scheduler
+        self._relayed[call] = done
+
+        def start() -> None:
+            call.cancel = self._node.post(node_id, endpoint, body, deadline, ended, **options)
+
+        def ended(outcome: Outcome) -> None:
+            scheduler.call_threadsafe(lambda: self._relayed.pop(call, do_nothing)(outcome))
+            self._dial_soon(node_id, endpoint)
+
+        def cancel() -> None:
+            if self._relayed.pop(call, None) is not None:
+                scheduler.call_in_node(lambda: call.cancel())
+
+        scheduler.call_in_node(start)
+        return cancel
+
+    def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
+        """Start dialing a node, unless that is pointless for now. Called in the node's thread."""
+        key, now = (node_id, endpoint.startswith(INTERNAL_PREFIX)), self.scheduler.now()
+        if now < self._dial_at.get(key, now) or not self._links.is_linked(node_id):
+            return
+        if self._is_closed or self._peer_for(node_id, endpoint) is not None:
+            return
+        self._dial_at = {each: at for each, at in self._dial_at.items() if now < at}
+        self._dial_at[key] = inf
+
+        async def dial() -> None:
+            dialed = await self._links.data.dial(node_id, endpoint, self.scheduler)
+            self._dial_at[key] = self.scheduler.now() + (DIAL_INTERVAL if dialed else DIAL_BACKOFF)
+            if dialed is not None:
+                self.scheduler.call_threadsafe(partial(self._use, endpoint, *dialed))
+
+        self._spawn(dial)
+
+    def _use(self, endpoint: str, data: DataConnection, loop_endpoints: Collection[str]) -> None:
+        """Send future calls to a node over a connection that was dialed for `endpoint`."""
+        if self._is_closed or self._peer_for(data.node_id, endpoint) is not None:
+            data.close()
+            return
+        self._connections = {
+            node_id: known
+            for node_id, known in self._connections.items()
+            if any(peer is not None and peer.linked for peer in (known.to_loop, known.to_node))
+        }
+        known = self._connections.setdefault(data.node_id, PeerConnections(()))
+        known.loop_endpoints = frozenset(loop_endpoints)
+        if endpoint in known.loop_endpoints:
+            known.to_loop = self.attach(data)
+        else:
+            known.to_node = self.attach(data)
+
+    def poll(self) -> None:
+        """Process the responses that have already arrived.
+
+        Call this before acting on a timeout, because the application may have blocked the event
+        loop while a response was waiting in its socket.
+        """
+        for peer in list(self._attached):
+            if peer.waiting and peer.data is not None and peer.data.transport is not None:
+                peer.data.transport.poll()
+
+    def _wake(self) -> None:
+        self.poll()
+        super()._wake()
+
+    @property
+    def has_outgoing_calls(self) -> bool:
+        """Whether any call is in flight. Thread-safe."""
+        return bool(self._relayed) or any(peer.waiting for peer in self._all_peers())
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether any accepted call hasn't been fully responded to yet. Thread-safe."""
+        # Check the stages in the order in which a call passes through them, so that none is missed.
+        peers = self._all_peers()
+        return (
+            any(peer.scopes for peer in peers)
+            or bool(self.handlers.scopes)
+            or any(peer.has_unsent_responses for peer in peers)
+        )
+
+    def close(self) -> None:
+        """Fail all outgoing calls, cancel all handlers, and close all connections."""
+        self._is_closed = True
+        self._connections = {}
+        self._alarm.stop()
+        self.handlers.workers = None
+        for peer in self._all_peers():
+            if peer.data is not None:
+                peer.data.close()
+            peer.connection.end()
+            self._pump(peer)
+        while self._relayed:
+            call, done = self._relayed.popitem()
+            self.scheduler.call_in_node(partial(_cancel, call))
+            done(node_stopped_error())
+
+
+def _cancel(call: RelayedCall) -> None:
+    call.cancel()
+
+
+def node_stopped_error() -> MicroosError:
+    return UncertainError(
+        "the node stopped before the operation finished; it may have taken effect",
+        reason="connection_lost",
+    )

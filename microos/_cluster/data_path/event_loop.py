@@ -1,0 +1,151 @@
+"""The scheduler for an asyncio application's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from math import inf
+from typing import Any, Self, TypeVar
+from weakref import WeakSet
+
+from microos._base.callbacks import do_nothing
+from microos._base.clock import Clock
+from microos._base.scheduler import Waiter
+from microos._cluster.calls.task_pool import Job
+from microos._cluster.data_path.foreign import ForeignScheduler
+from microos._portal.event_loop import LoopMailbox, callback_failure
+from microos._portal.portal import Portal
+from microos.errors import MicroosError
+
+T = TypeVar("T")
+
+TIMER_RESOLUTION = 0.001
+"""Seconds added to every timer, because uvloop rounds delays to whole milliseconds."""
+
+_cancelled_by_microos: WeakSet[asyncio.Task[Any]] = WeakSet()
+
+
+class AsyncioWaiter(Waiter[T]):
+    """A `Waiter` for an asyncio task."""
+
+    _future: asyncio.Future[None] | None = None
+
+    def settle(self, result: T | MicroosError) -> None:
+        self.result, self.is_settled = result, True
+        future = self._future
+        if future is not None and not future.done():
+            future.set_result(None)
+
+    async def wait(self, cancel: Callable[[], object]) -> T:
+        if self.is_settled:
+            await asyncio.sleep(0)
+        else:
+            future = self._future = asyncio.Future()
+            try:
+                await future
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+                cancel()
+                raise
+        if isinstance(self.result, MicroosError):
+            raise self.result
+        return self.result
+
+
+class AsyncioCancelScope:
+    """Cancels a task, or as a context manager, only the block of the task that entered it."""
+
+    task: asyncio.Task[Any] | None = None
+    _is_cancelled = False
+
+    def __init__(self, on_exit: Callable[[], None] = do_nothing) -> None:
+        self.on_exit = on_exit
+
+    def cancel(self) -> None:
+        if self.task is not None and not self._is_cancelled:
+            self._is_cancelled = True
+            _cancelled_by_microos.add(self.task)
+            self.task.cancel()
+
+    def __enter__(self) -> Self:
+        task = self.task = asyncio.current_task()
+        assert task is not None
+        self._earlier_cancellations = task.cancelling()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
+        task, self.task = self.task, None
+        assert task is not None
+        self.on_exit()
+        is_only_cause = self._is_cancelled and task.uncancel() <= self._earlier_cancellations
+        return is_only_cause and kind is asyncio.CancelledError
+
+
+class AsyncioScheduler(ForeignScheduler):
+    """A `Scheduler` and `Selector` for an asyncio event loop, which also runs RPC handlers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, portal: Portal, clock: Clock) -> None:
+        super().__init__(portal, clock)
+        self._loop = loop
+        self.waiter = AsyncioWaiter
+        # Callbacks serve all callers, so they must not inherit any one caller's context variables.
+        self._context = Context()
+        self.call_soon: Callable[..., Any] = partial(loop.call_soon, context=self._context)
+        self._mailbox = LoopMailbox(self._wake)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._loop.is_closed()
+
+    def call_threadsafe(self, function: Callable[[], object]) -> None:
+        if not self._loop.is_closed():
+            self._mailbox.post(function)
+
+    def _wake(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # The loop has just been closed.
+            self._loop.call_soon_threadsafe(function, context=self._context)
+
+    def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
+        if at == inf:
+            return do_nothing
+        delay = max(0.0, at - self.now()) + TIMER_RESOLUTION
+        return self._loop.call_later(delay, fn, context=self._context).cancel
+
+    def timeout_at(self, at: float) -> AsyncioCancelScope:
+        scope = AsyncioCancelScope()
+        scope.on_exit = self.call_at(at, scope.cancel)
+        return scope
+
+    def watch(
+        self,
+        descriptor: int,
+        on_readable: Callable[[], None] | None,
+        on_writable: Callable[[], None] | None,
+    ) -> None:
+        loop = self._loop
+        if on_writable is None:
+            loop.remove_writer(descriptor)
+        else:
+            Context().run(loop.add_writer, descriptor, on_writable)
+        if on_readable is None:
+            loop.remove_reader(descriptor)
+        else:
+            Context().run(loop.add_reader, descriptor, on_readable)
+
+    def start(self, job: Job, *arguments: Any) -> None:
+        """Run a job in a new task with an empty context, like `TaskPool.start`."""
+        scope = AsyncioCancelScope()
+        # Bypass the loop's task factory, because an eager task would run application code before
+        # the scope has its task, and in the middle of processing a connection's frames.
+        scope.task = asyncio.Task(job(scope, *arguments), loop=self._loop, context=Context())
+
+    def handler_failure(self, error: BaseException) -> Exception:
+        """Return the failure to report for a handler's `BaseException`, or re-raise it."""
+        if isinstance(error, GeneratorExit) or (
+            isinstance(error, asyncio.CancelledError)
+            and asyncio.current_task() in _cancelled_by_microos
+        ):
+            raise error
+        return callback_failure(self._loop, error)

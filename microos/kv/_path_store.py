@@ -1,0 +1,107 @@
+"""The store's coordinator on a data path, outside the node's thread.
+
+It runs a `StoreCore` of its own, which owns no keys. To the replicas it looks like one more client,
+with a writer ID of its own, so its versions and ballots never collide with those of the process's
+other cores. Conditional writes and increments are still executed by an owner of the key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Protocol
+
+import msgspec
+
+from microos._base.alarm import TimerAlarm
+from microos._base.types import NodeId
+from microos._cluster.data_path.paths import DataPath
+from microos._telemetry.durations import SpanDurations
+from microos._telemetry.span_recorder import SpanRecorder
+from microos.kv._coordinator import CLUSTER_REPLACED, StoreCoordinator, stopped_error
+from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
+from microos.ring.ring import ReplicaOwner, Ring
+
+WRITER_BYTES = 8
+"""The size of the writer ID, which is the end of a node ID (`ring/entry.py`)."""
+
+
+class StoreView(msgspec.Struct, frozen=True):
+    """What the node's thread currently knows about the store."""
+
+    create_core: Callable[[ReplicaOwner, int], StoreCore]
+    """Given an identity and the last operation number, creates a core for the current cluster."""
+    ring: Ring
+    members: LiveMembersChanged
+
+
+class NodeStore(Protocol):
+    """The part of `StoreDriver` that other threads may read."""
+
+    view: StoreView | None
+    stamp_floor: int
+    recorder: SpanRecorder
+    durations: SpanDurations
+
+    @property
+    def core(self) -> StoreCore: ...
+
+
+class PathStore(StoreCoordinator):
+    """Runs the store operations of one data path."""
+
+    def __init__(
+        self, path: DataPath, driver: NodeStore, node: ReplicaOwner, writer: bytes
+    ) -> None:
+        super().__init__(path.calls, driver.recorder, driver.durations, path.on_error)
+        self._path = path
+        self._driver = driver
+        self._node_id = node.node_id
+        self._me = ReplicaOwner(NodeId(node.node_id[: -2 * WRITER_BYTES] + writer.hex()), node.boot)
+        self._view: StoreView | None = None
+        self._alarm = TimerAlarm(path.scheduler, self._deadline, self._wake)
+        self._is_closed = False
+        path.on_close.append(self._close)
+
+    def refresh(self) -> None:
+        """Catch up with the node's view of the ring and the members."""
+        before, view, now = self._view, self._driver.view, self._clock.now()
+        if view is None or view is before or self._is_closed:
+            return
+        self._view, core = view, self._core
+        if core is None or before is None or view.create_core is not before.create_core:
+            self._fail_all(CLUSTER_REPLACED)
+            core = self._core = view.create_core(self._me, core.last_operation if core else 0)
+            self._advance_clock(core, self._driver.core.stamps.peek(now))
+        zones = view.members.zones
+        own_zone = {self._me.node_id: zones.get(self._node_id, "")}
+        core.receive(msgspec.structs.replace(view.members, zones={**zones, **own_zone}), now)
+        core.receive(RingChanged(view.ring), now)
+        self._pump(core)
+
+    def _running_core(self) -> StoreCore:
+        if self._view is not self._driver.view:
+            self.refresh()
+        if self._core is None or self._is_closed:
+            raise stopped_error()
+        if self._driver.stamp_floor:
+            self._advance_clock(self._core, self._driver.stamp_floor)
+        return self._core
+
+    def _after_effects(self, core: StoreCore) -> None:
+        self._alarm.moved()
+
+    def _deadline(self) -> float:
+        # Without replicas, the core's periodic timers have nothing to do.
+        return self._core.deadline if self._core is not None and self._core.in_flight else inf
+
+    def _wake(self) -> None:
+        assert self._core is not None
+        self._path.calls.poll()
+        self._core.wake(self._clock.now())
+        self._pump(self._core)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._alarm.stop()
+        self._fail_all("the node stopped before the operation finished; it may have taken effect")
