@@ -845,24 +845,25 @@ class StoreCore:
         deadline = self.now + INTERNAL_TIMEOUT
         self.start(PutOperation(self, number, slot, name, deadline, entry=entry))
 
-    def coordinate(self, relay: RelayOperation, entry: bytes | None) -> None:
+    def coordinate(
+        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
+    ) -> None:
+        self._forget(relay)
+        self._coordinate(
+            relay.number,
+            relay.slot,
+            relay.name,
+            entry,
+            condition,
+            relay.deadline,
+            origin=self.me.node_id,
+            is_update=is_update,
+        )
+
+    def coordinate_increment(self, relay: RingOperation, increment: Increment) -> None:
         self._forget(relay)
         number, slot, name, deadline = relay.number, relay.slot, relay.name, relay.deadline
-        if relay.increment is not None:
-            self._enqueue(
-                IncrementWrite(self, number, slot, name, deadline, increment=relay.increment)
-            )
-            return
-        self._coordinate(
-            number,
-            slot,
-            name,
-            entry,
-            relay.condition,
-            deadline,
-            origin=self.me.node_id,
-            is_update=relay.is_update,
-        )
+        self._enqueue(IncrementWrite(self, number, slot, name, deadline, increment=increment))
 
     def complete(self, number: int, result: object) -> None:
         operation = self._operations.get(number)

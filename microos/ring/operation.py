@@ -15,21 +15,24 @@ owner is up.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol
 
 import msgspec
 
 from microos._base.backoff import Backoff
-from microos._base.types import NodeId, RandomSource
+from microos._base.types import NodeId, RandomSource, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from microos.ring.entry import from_wire, is_newer, is_tombstone, to_wire
-from microos.ring.messages import AnyRingResponse, ReplicaCode, ReplicaResponse, RingRequest
+from microos.ring.messages import (
+    AnyRingResponse,
+    Increment,
+    ReplicaCode,
+    ReplicaResponse,
+    RingRequest,
+)
 from microos.ring.quorum import QuorumTracker
 from microos.ring.ring import ReplicaOwner, ReplicaSets, Ring
 from microos.ring.version_clock import VersionClock
-
-if TYPE_CHECKING:
-    from microos.ring.relay import RelayOperation
 
 RETRY_BACKOFF = Backoff(0.02, 0.5)
 """The delay before retrying a request to an owner."""
@@ -83,9 +86,14 @@ class RingOperationContext(Protocol):
         """Return the timestamp for outgoing messages."""
 
     def spare_owners(self, slot: int) -> tuple[ReplicaOwner, ...]:
-        """Return the other live owners that a quorum can do without, unless one of it fails."""
+        """Return the other live owners that are only needed if one of the quorum fails."""
 
-    def coordinate(self, relay: RelayOperation, entry: bytes | None) -> None:
+    def coordinate_increment(self, relay: RingOperation, increment: Increment) -> None:
+        """Like `coordinate`, but for an increment."""
+
+    def coordinate(
+        self, relay: RingOperation, entry: bytes | None, condition: Version, *, is_update: bool
+    ) -> None:
         """Take over `relay` and coordinate it locally, because this node is the first owner."""
 
 

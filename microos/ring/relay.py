@@ -117,9 +117,11 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
             self._fail(now)
         elif coordinator is None:
             self._give_up(now)
+        elif coordinator == context.me and self.increment is not None:
+            context.coordinate_increment(self, self.increment)
         elif coordinator == context.me:
             entry = None if self.entry is None else self._to_wire(self.entry)
-            context.coordinate(self, entry)
+            context.coordinate(self, entry, self.condition, is_update=self.is_update)
         else:
             self._coordinator = coordinator
             self._tried.clear()

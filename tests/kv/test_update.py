@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Annotated
 
+import msgspec
 import pytest
 import trio
 
-from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -64,6 +66,25 @@ def test_updates_do_not_extend_the_ttl_of_a_value(caller: int) -> None:
         assert cluster.now - started > 1.9
 
     run_cluster(scenario, 4, seed=1)
+
+
+def test_incr_reports_values_that_it_cannot_add_to_or_store() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        await cluster[0].kv.bucket("n", str).put("text", "1")
+        await cluster[0].kv.bucket("n", int).put("largest", (1 << 64) - 1)
+
+        for node in cluster.nodes:
+            counters = node.kv.bucket("n", int)
+            with pytest.raises(RejectedError, match=r"bucket 'n', key 'text': .* not a valid int"):
+                await counters.incr("text")
+            with pytest.raises(TypeError, match=r"key 'largest': .* 64-bit range"):
+                await counters.incr("largest")
+            with pytest.raises(TypeError):
+                await node.kv.bucket("n", Annotated[int, msgspec.Meta(ge=0)]).incr("stock", -1)
+        assert await counters.incr("largest", -(1 << 64)) == -1
+
+    run_cluster(scenario, 3, seed=1)
 
 
 Ids = tuple[int, ...]

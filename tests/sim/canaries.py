@@ -66,6 +66,7 @@ KV_VIOLATIONS = (
     "safety kv.lost",
     "safety kv.written_twice",
     "safety kv.absent_once",
+    "safety counter.*",
     "safety kv.version",
 )
 """The invariants that fail if the store loses or reorders operations."""
@@ -394,7 +395,7 @@ CANARIES = (
         text="if not self._tried_ballots:",
         replacement="if True:",
         scenario="contended",
-        violates=("safety counter.lost", "safety counter.extra", "safety counter.order"),
+        violates=("safety counter.*",),
         seeds=first(0, 30),
     ),
     Canary(
