@@ -12,8 +12,7 @@ from collections.abc import Sequence
 from math import log10
 
 from microos._base.types import LEAP, LEAP_INTERVAL, Address, Index, NodeId, Term
-from microos._cluster.consensus.autopilot import STATES
-from microos._cluster.membership.ring_membership import STATE_RING
+from microos._cluster.membership.ring_membership import STATE_RING, STATES
 from microos._net.wire import Channel
 from microos.config._machine import ConfigMachine
 from microos.errors import RemoteProtocolError
