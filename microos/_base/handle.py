@@ -19,10 +19,8 @@ These decorators have no effect in a trio application, which runs in the same th
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextvars import ContextVar
-from types import coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -66,12 +64,8 @@ _in_caller: set[int] = set()
 """The code object IDs of `in_caller` functions, since coroutines expose only their code."""
 
 
-class _Caller(threading.local):
-    front_end: Any = None
-    """The front end of the proxy whose method is currently executing in this thread."""
-
-
-calling = _Caller()
+current_front_end: ContextVar[Any] = ContextVar("current_front_end", default=None)
+"""The front end of the proxy whose method is running, or None in the node's thread."""
 
 
 def in_caller(function: F) -> F:
@@ -92,11 +86,18 @@ def call_with_front_end(
     front_end: Any, function: Callable[..., R], /, *arguments: Any, **options: Any
 ) -> R:
     """Call a function in this thread, routing its `in_node` calls through `front_end`."""
-    previous, calling.front_end = calling.front_end, front_end
+    token = current_front_end.set(front_end)
     try:
         return function(*arguments, **options)
     finally:
-        calling.front_end = previous
+        current_front_end.reset(token)
+
+
+def context_for_node() -> Context:
+    """Return a copy of the caller's context variables for use in the node's thread."""
+    context = copy_context()
+    context.run(current_front_end.set, None)
+    return context
 
 
 def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
@@ -104,22 +105,17 @@ def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
 
     If `call` is marked with `in_caller` too, it stays in the calling thread.
     """
-    if calling.front_end is None or id(call.cr_code) in _in_caller:  # type: ignore[attr-defined]
+    if id(call.cr_code) in _in_caller or (front_end := current_front_end.get()) is None:  # type: ignore[attr-defined]
         return call
-    return _hand_to_front_end(call)
-
-
-@coroutine
-def _hand_to_front_end(call: Coroutine[Any, Any, R]) -> Generator[Any, R, R]:
-    return (yield call)
+    return front_end.submit(call)  # type: ignore[no-any-return]
 
 
 def in_node_now(function: Callable[[], object]) -> None:
     """Run a short function in the node's thread, and block until it has returned."""
-    if calling.front_end is None:
+    if (front_end := current_front_end.get()) is None:
         function()
     else:
-        calling.front_end.run_now(function)
+        front_end.run_now(function)
 
 
 async def run_inline(function: Callable[[], R]) -> R:
@@ -129,4 +125,5 @@ async def run_inline(function: Callable[[], R]) -> R:
 
 def caller_executor() -> Executor:
     """Return the executor for the calling application's callbacks."""
-    return run_inline if calling.front_end is None else calling.front_end.run_function
+    front_end = current_front_end.get()
+    return run_inline if front_end is None else front_end.run_function

@@ -52,6 +52,10 @@ GRACE = 0.01
 """Seconds of grace after an update's deadline, so that a read or write can report its own error."""
 
 
+CONTENDED = ConflictError("the key is being updated concurrently")
+"""The result of `try_alone` if the update must be queued with `update` instead."""
+
+
 class UpdateTarget(Protocol[S]):
     """Reads and writes one key. The state must be immutable."""
 
@@ -111,6 +115,8 @@ class UpdateCombiner(Generic[S]):
         self._queues: dict[Hashable, deque[_PendingUpdate[S]]] = {}
         self._commits: dict[Hashable, tuple[list[_PendingUpdate[S]], trio.CancelScope]] = {}
         """The batch in flight for each key, and the scope that cancels it."""
+        self._alone: dict[Hashable, UpdateTarget[S]] = {}
+        """The keys on which `try_alone` is running, in any thread."""
         self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
 
     async def update(
@@ -156,6 +162,33 @@ class UpdateCombiner(Generic[S]):
             raise _deadline_error(update, timeout)
         if update.error is not None:
             raise update.error
+
+    async def try_alone(
+        self, key: Hashable, target: UpdateTarget[S], change: Callable[[S], S], deadline: float
+    ) -> Exception | None:
+        """Make one attempt at an update in the calling thread, unless the key is contended.
+
+        Returns:
+            None on success, `CONTENDED` if nothing was written, or the exception from `change`.
+
+        Raises:
+            MicroosError: If reading or writing fails.
+        """
+        if key in self._queues or self._alone.setdefault(key, target) is not target:
+            return CONTENDED
+        try:
+            before = await target.read(deadline)
+            try:
+                after = change(before)
+            except Exception as error:
+                await target.release()
+                return error
+            await target.write(before, after, deadline)
+        except ConflictError:
+            return CONTENDED
+        finally:
+            del self._alone[key]
+        return None
 
     def _cancel_if_abandoned(self, key: Hashable) -> None:
         """Cancel a batch's write once all of its callers have stopped waiting.

@@ -12,11 +12,11 @@ import asyncio
 import selectors
 import signal
 import sys
-import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from contextvars import copy_context
+from copy import copy
 from functools import partial
 from inspect import isasyncgen
 from traceback import walk_tb
@@ -25,7 +25,7 @@ from typing import Any
 import trio
 
 from microos._base import forks
-from microos._base.handle import Handle, calling, runs_in_caller
+from microos._base.handle import Handle, current_front_end, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, PortalRequest
@@ -42,9 +42,6 @@ from microos._portal.proxy import (
 )
 from microos._portal.threads import BlockingFrontEnd
 from microos.errors import MicroosError
-
-BATCH_THRESHOLD = 4
-"""The number of in-flight requests at which wake-ups of the application's loop are batched."""
 
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for a cancelled coroutine to finish its cleanup, in case the cleanup hangs.
@@ -137,17 +134,9 @@ class AsyncioFrontEnd(FrontEnd):
         self.loop = loop
         self._threads = threads
         self.is_in_loop = threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
-        self._mailbox = LoopMailbox(self._wake)
+        self._mailbox = LoopMailbox(partial(wake, loop))
         if isinstance(loop, asyncio.SelectorEventLoop):
             forks.close_in_children(loop, _unshare)
-
-    def _wake(self, function: Callable[[], None]) -> None:
-        """Wake the application immediately or, under load, once per event loop iteration."""
-        portal = self._portal
-        if len(portal.requests) < BATCH_THRESHOLD or portal.has_ended:
-            wake(self.loop, function)
-        else:
-            portal.call_after_runnable(partial(wake, self.loop, function))
 
     # Called by the application.
 
@@ -158,53 +147,24 @@ class AsyncioFrontEnd(FrontEnd):
             base = AsyncioIteratorProxy
         return make_proxy(base, handle, self)
 
-    async def run(
-        self,
-        coroutine: Coroutine[Any, Any, Any],
-        submit: Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]] | None = None,
-    ) -> Any:
-        """Run a handle's coroutine and return its result.
-
-        Args:
-            submit: Runs the steps of the coroutine that must execute in the node's thread.
-        """
-        submit = submit or self._submit
+    async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a handle's coroutine and return its result."""
         if not runs_in_caller(coroutine):
-            return await submit(coroutine)
-        return await self._run_in_caller(coroutine, submit)
-
-    @types.coroutine
-    def _run_in_caller(
-        self,
-        coroutine: Coroutine[Any, Any, Any],
-        submit: Callable[[Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]],
-    ) -> Generator[Any, Any, Any]:
-        """Step an `in_caller` coroutine, which yields asyncio futures and `in_node` calls."""
-        resume: Callable[[Any], Any] = coroutine.send
-        outcome, has_waited = None, False
-        while True:
-            outer, calling.front_end = calling.front_end, self
+            return await self.submit(coroutine)
+        token = current_front_end.set(self)
+        try:
+            return await coroutine
+        except MicroosError:
+            # The error may have come without any wait, and a retry loop would starve other tasks.
+            await asyncio.sleep(0)
+            raise
+        finally:
             try:
-                try:
-                    awaited = resume(outcome)
-                finally:
-                    calling.front_end = outer
-            except StopIteration as ended:
-                return ended.value
-            except MicroosError:
-                if not has_waited:
-                    yield  # Otherwise, a loop that retries the operation would starve other tasks.
-                raise
-            resume, has_waited = coroutine.send, True
-            try:
-                if type(awaited) is types.CoroutineType:
-                    outcome = yield from submit(awaited)
-                else:
-                    outcome = yield awaited
-            except BaseException as error:
-                resume, outcome = coroutine.throw, error
+                current_front_end.reset(token)
+            except ValueError:
+                pass  # The garbage collector is closing this coroutine, in another context.
 
-    async def _submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         request, ended = self.send(coroutine)
         try:
             await ended
@@ -530,7 +490,9 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. On cancellation, an in-flight item is kept for the next read."""
-        return await self._front_end.run(self._handle.__anext__(), self._receive)  # type: ignore[attr-defined]
+        front_end = copy(self._front_end)
+        front_end.submit = self._receive  # type: ignore[method-assign]
+        return await front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Return the result left over from a cancelled read, or else run the coroutine."""

@@ -3,18 +3,13 @@
     application ── inbox, pipe ─▶ node's thread: worker tasks ── done() ─▶ application
 
 Waking the node's thread costs several times as much as running a request. To amortize this cost
-under load, the thread drains the whole inbox each time it wakes up.
-
-When requests arrive, the worker task that is listening on the pipe promotes another worker to
-listener and then runs the first request itself (the leader/followers pattern). Compared with
-spawning a task per request, this halves the latency of a single request, from 80 µs to 37 µs.
+under load, the thread drains the whole inbox each time it wakes up. Calls and store operations
+normally bypass the portal (`_cluster/data_path/`).
 
 The portal doesn't limit the number of requests in flight. Every request has an application task or
 thread waiting for its result. Some requests, such as watches, block indefinitely, so a limit here
 could cause a deadlock by holding back the very requests that would let them complete. Limits are
 instead enforced inside the node, where each request's deadline is known.
-
-Source: Schmidt et al., "Leader/Followers" (PLoP 2000).
 """
 
 from __future__ import annotations
@@ -24,16 +19,16 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
 from typing import Any
 from weakref import finalize
 
-import outcome
 import trio
 
 from microos._base import forks, limits
 from microos._base.contexts import in_context
+from microos._base.handle import context_for_node
+from microos._base.task_pool import TaskPool
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
@@ -41,9 +36,6 @@ NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected"
 
 REPORT_WAIT = 1.0
 """Seconds for which an application's thread waits for the node to log an event (`marshal`)."""
-
-IDLE_WORKERS_MAX = 64
-"""The maximum number of idle worker tasks that are kept for reuse."""
 
 
 class PortalRequest:
@@ -65,7 +57,7 @@ class PortalRequest:
         self._coroutine = coroutine
         self._done = done
         # Inherit the caller's context variables, including the current handler's deadline.
-        self._context = copy_context()
+        self._context = context_for_node()
         self._scope: trio.CancelScope | None = None
         """The cancel scope of the worker task that is running the request."""
         self._value: Any = None
@@ -176,8 +168,6 @@ class Portal:
         self.has_ended = False
         """Whether the node has stopped. If so, new requests are rejected."""
         self._pipe_reader = self._pipe_writer = -1
-        self._idle: deque[trio.lowlevel.Task] = deque()
-        self._nursery: trio.Nursery
         self._cleanups: dict[trio.CancelScope, None] | None = {}
         """The cancel scopes of pending `wait_for_cleanup` calls; None after `abandon_cleanups`."""
 
@@ -254,7 +244,7 @@ class Portal:
             if self.is_in_node_thread():
                 function(*arguments)
                 return
-            self.post(partial(copy_context().run, function, *arguments))
+            self.post(partial(context_for_node().run, function, *arguments))
             if wait and not self.has_ended:
                 ended = threading.Event()
                 self.post(ended.set)
@@ -289,10 +279,15 @@ class Portal:
         finalize(self, _close, self._pipe_reader, self._pipe_writer)
         os.write(self._pipe_writer, b"\0")  # A request is already waiting.
         try:
-            async with trio.open_nursery() as self._nursery:
-                self._nursery.start_soon(self._work, None)
+            async with trio.open_nursery() as nursery:
+                workers = TaskPool(nursery, _raise)
+                while True:
+                    await trio.lowlevel.wait_readable(self._pipe_reader)
+                    self._start_batch(workers)
         finally:
             self.close()
+            for request in list(self.requests):
+                request.reject()  # The pool may have stopped before starting it.
 
     async def wait_for_cleanup(self, ended: trio.Event, timeout: float) -> None:
         """Wait for cancelled application code to finish, even if this task is cancelled too."""
@@ -314,74 +309,24 @@ class Portal:
         """The number of requests and functions that haven't started yet."""
         return len(self._inbox)
 
-    def call_after_runnable(self, function: Callable[[], object]) -> None:
-        """Schedule a function to run after all currently runnable tasks."""
-        if self._pipe_writer < 0:
-            function()  # No worker tasks exist until the first request arrives.
-        else:
-            self._hand_over(function)
-
-    async def _work(self, item: Item | None) -> None:
-        """Run requests and functions. If `item` is None, start by listening on the pipe."""
-        while True:
-            with trio.CancelScope() as scope:
-                while True:
-                    if item is None:
-                        item = await self._receive()
-                    if isinstance(item, PortalRequest):
-                        await item.run(scope)
-                    else:
-                        item()
-                    if len(self._idle) >= IDLE_WORKERS_MAX:
-                        return
-                    item = await self._wait_for_work()
-            # The request was cancelled, so loop around to create a fresh cancel scope.
-            if len(self._idle) >= IDLE_WORKERS_MAX:
+    def _start_batch(self, workers: TaskPool) -> None:
+        os.read(self._pipe_reader, 64)
+        # Reset the flag before draining the inbox, so that any item posted from now on triggers
+        # another wakeup.
+        self._is_woken = False
+        for _ in range(limits.PORTAL_BATCH):
+            if (item := _pop_first(self._inbox)) is None:
                 return
-            item = await self._wait_for_work()
-
-    async def _wait_for_work(self) -> Item | None:
-        """Wait until this idle worker is assigned a request, or None to listen on the pipe."""
-        task = trio.lowlevel.current_task()
-        self._idle.append(task)
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._idle.remove(task)
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        request: Item | None = await trio.lowlevel.wait_task_rescheduled(abort)
-        return request
-
-    async def _receive(self) -> PortalRequest:
-        """Wait for requests, return the first, and hand the rest to other workers."""
-        mine: PortalRequest | None = None
-        while mine is None:
-            await trio.lowlevel.wait_readable(self._pipe_reader)
-            os.read(self._pipe_reader, 64)
-            # Reset the flag before draining the inbox, so that any item posted from now on triggers
-            # another wakeup.
-            self._is_woken = False
-            for _ in range(limits.PORTAL_BATCH):
-                if (item := _pop_first(self._inbox)) is None:
-                    break
-                if not isinstance(item, PortalRequest):
-                    item()
-                elif mine is None:
-                    mine = item
-                else:
-                    self._hand_over(item)
+            if isinstance(item, PortalRequest):
+                workers.start(item.run)
             else:
-                self._is_woken = True
-                os.write(self._pipe_writer, b"\0")
-        self._hand_over(None)
-        return mine
+                item()
+        self._is_woken = True
+        os.write(self._pipe_writer, b"\0")
 
-    def _hand_over(self, request: Item | None) -> None:
-        """Pass a request to another worker. Passing None makes that worker listen on the pipe."""
-        if self._idle:
-            trio.lowlevel.reschedule(self._idle.pop(), outcome.Value(request))
-        else:
-            self._nursery.start_soon(self._work, request)
+
+def _raise(error: Exception) -> None:
+    raise error
 
 
 def _pop_first(queue: deque[Any]) -> Any:

@@ -97,6 +97,9 @@ class FrontEnd(Adapter, Protocol):
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine in the node's thread, returning its result or an awaitable for it."""
 
+    def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
+        """Run a coroutine in the node's thread, on behalf of an `in_caller` coroutine."""
+
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and wait for its result."""
 
@@ -208,8 +211,8 @@ def handle_of(value: Any) -> Any:
 def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]:
     """Wrap a handle's method so that the application can call it."""
     function = method.__func__
-    # Calling an `async def` function is safe in any thread, since that only creates a coroutine.
-    is_safe_here = iscoroutinefunction(function) or is_thread_safe(function)
+    check_process, run = front_end.check_process, front_end.run
+    is_async, is_safe_here = iscoroutinefunction(function), is_thread_safe(function)
     parameters = signature(method).parameters
     # Only `Node.call` accepts a stream argument. For all other methods, iterators are passed
     # through unchanged, as in the trio API.
@@ -217,9 +220,11 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
 
     @functools.wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
-        front_end.check_process()
+        check_process()
+        if is_async:  # This only creates a coroutine, which is safe in any thread.
+            return run(method(*arguments, **options))
         if takes_stream:
-            arguments = tuple([front_end.to_node(argument) for argument in arguments])
+            arguments = (*arguments[:1], *map(front_end.to_node, arguments[1:]))
         if is_safe_here:
             return to_application(
                 call_with_front_end(front_end, method, *arguments, **options), front_end

@@ -25,7 +25,7 @@ import trio
 
 from microos._base import forks, limits
 from microos._base.exceptions import mark_as_request_error
-from microos._base.handle import Handle, call_depth, call_with_front_end, runs_in_caller
+from microos._base.handle import Handle, call_depth, current_front_end, runs_in_caller
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, PortalRequest, interruption_error
 from microos._portal.proxy import (
@@ -226,17 +226,17 @@ class BlockingFrontEnd(FrontEnd):
             )
         if not runs_in_caller(coroutine):
             return self._run(coroutine, -1)
-        resume: Callable[[Any], Any] = coroutine.send
-        outcome = None
-        while True:
-            try:
-                for_node = call_with_front_end(self, resume, outcome)
-            except StopIteration as ended:
-                return ended.value
-            try:
-                resume, outcome = coroutine.send, self._run(for_node, -1)
-            except BaseException as error:
-                resume, outcome = coroutine.throw, error
+        token = current_front_end.set(self)
+        try:
+            coroutine.send(None)  # It never suspends, because `submit` and data paths block.
+        except StopIteration as ended:
+            return ended.value
+        finally:
+            current_front_end.reset(token)
+        raise AssertionError(f"{coroutine!r} is marked with `in_caller` but was suspended")
+
+    async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return self._run(coroutine, -1)
 
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and return its result."""

@@ -571,7 +571,7 @@ class Bucket(Handle, Generic[T]):
             >>> await carts.update("ann", lambda items: [*items, "book"], initial=[])
             ['book']
         """
-        return await in_node(self._update(key, change, initial, ttl, timeout, caller_executor()))
+        return await self._update(key, change, initial, ttl, timeout, caller_executor())
 
     async def _update(
         self,
@@ -600,7 +600,8 @@ class Bucket(Handle, Generic[T]):
                 NO_VERSION, expiry=ttl_ms, flags=0, value=self._encode_value(key, value)
             )
 
-        await self._read_modify_write(data, apply_change, self._resolve_timeout(timeout), executor)
+        wait = self._resolve_timeout(timeout)
+        await in_node(self._read_modify_write(data, apply_change, wait, executor))
         return results[-1]
 
     @in_caller
@@ -639,8 +640,9 @@ class Bucket(Handle, Generic[T]):
             new_ttl, wait = _validate_ttl(ttl), self._resolve_timeout(timeout)
             return await in_node(self._increment(key, _encode_key(key), amount, new_ttl, wait))
         executor = run_inline if self._codec.is_primitive else caller_executor()
-        return await in_node(self._update(key, lambda n: n + amount, 0, ttl, timeout, executor))
+        return await self._update(key, lambda n: n + amount, 0, ttl, timeout, executor)
 
+    @in_caller
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
         """Set a new TTL on a key. Return True if the key exists and False if it doesn't.
 
@@ -665,10 +667,9 @@ class Bucket(Handle, Generic[T]):
                 raise _KeyAbsentError
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
+        data, wait = _encode_key(key), self._resolve_timeout(timeout)
         try:
-            await self._read_modify_write(
-                _encode_key(key), with_ttl, self._resolve_timeout(timeout), run_inline
-            )
+            await in_node(self._read_modify_write(data, with_ttl, wait, run_inline))
         except _KeyAbsentError:
             return False
         return True

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 import trio
 
+from microos._base.handle import in_caller, in_node
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos.errors import ConflictError, MicroosError
@@ -126,7 +127,8 @@ class ResultCache(msgspec.Struct, eq=False):
 class CacheLookup:
     """The state of a single cached call's lookup. Always call `close`, even if the call fails.
 
-    A lookup can be created from any thread, but its methods must run in the node's thread.
+    A lookup can be created from any thread, but apart from `find`, its methods must run in the
+    node's thread.
     """
 
     def __init__(self, cache: ResultCache, key: bytes) -> None:
@@ -144,6 +146,7 @@ class CacheLookup:
         self.is_settled = False
         """Whether the lookup neither holds nor is acquiring a claim, so `close` can be skipped."""
 
+    @in_caller
     async def find(self) -> bytes | None:
         """Return the cached value, or None if the caller must load it.
 
@@ -158,18 +161,18 @@ class CacheLookup:
                 # Use a quorum read, because a single replica may have missed an invalidation.
                 item = await self._cache.values.read(self._key)
                 if item is not None and item.value.startswith(CLAIM):
-                    if not await self._wait_for_loader(item):
+                    if not await in_node(self._wait_for_loader(item)):
                         break
                 elif item is not None and item.value == FAILED:
                     if self._deadline is not None:
                         self._marker = item.version
                         break
-                    if await self._try_claim(item.version):
+                    if await in_node(self._try_claim(item.version)):
                         break
                 elif item is not None and item.version != self._returned:
                     self._returned, self.is_settled = item.version, True
                     return item.value[len(VALUE) :]
-                elif await self._try_claim(Version(0) if item is None else item.version):
+                elif await in_node(self._try_claim(Version(0) if item is None else item.version)):
                     break
         return None
 

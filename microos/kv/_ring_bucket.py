@@ -7,8 +7,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from microos._base import limits
-from microos._base.handle import Executor, in_caller
+from microos._base.handle import Executor, in_caller, in_node
 from microos._base.types import Version
+from microos._cluster.combiner import CONTENDED
 from microos._security.access import Authorizer
 from microos.errors import MicroosError, RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, batches
@@ -249,6 +250,7 @@ class RingBucket(Bucket[T]):
 
         return begin
 
+    @in_caller
     async def _read_modify_write(
         self,
         key: bytes,
@@ -258,10 +260,23 @@ class RingBucket(Bucket[T]):
     ) -> None:
         self._check("kv.write")
         slot, name = slot_of(self._seed, key), self._prefix + key
-        run_operation = partial(self._driver.run, f"update {self.name}")
-        target = RingUpdateTarget(run_operation, slot, name, self._flags)
+        driver, deadline = self._driver, self._driver.deadline_after(wait)
+
+        async def update(store: StoreCoordinator) -> Exception | None:
+            run_operation = partial(store.run, f"update {self.name}")
+            target = RingUpdateTarget(run_operation, slot, name, self._flags)
+            if store is not driver:
+                return await driver.updates.try_alone(name, target, change, deadline)
+            left = deadline - driver.deadline_after(0.0)
+            await driver.updates.update(name, target, change, left, run=run)
+            return None
+
         try:
-            await self._driver.updates.update(name, target, change, wait, run=run)
+            outcome = await driver.in_caller(update)
+            if outcome is CONTENDED:
+                await in_node(update(driver))
+            elif outcome is not None:
+                raise outcome
         finally:
             self._invalidate((key,))
 

@@ -23,7 +23,7 @@ from typing import Any, Protocol, TypeVar, cast, overload
 
 import trio
 
-from microos._base.handle import Executor, Handle, run_inline
+from microos._base.handle import Executor, Handle, call_with_front_end, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONFLICT_BACKOFF
 from microos._portal.proxy import FrontEnd, Proxy, make_proxy
@@ -283,7 +283,7 @@ class _InlineFrontEnd:
     def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine that never suspends, because all of its I/O is blocking."""
         try:
-            coroutine.send(None)
+            call_with_front_end(None, coroutine.send, None)
         except StopIteration as ended:
             result: R = ended.value
             return result

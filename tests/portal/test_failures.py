@@ -13,11 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+import trio
 
 import microos
 from microos import aio, blocking
+from microos._base.task_pool import IDLE_MAX
 from microos._portal import threads
-from microos._portal.portal import IDLE_WORKERS_MAX
 from microos._portal.threads import ThreadsStuck
 
 pytestmark = pytest.mark.slow
@@ -89,15 +90,20 @@ def test_a_node_stops_while_a_handler_runs_in_the_event_loop() -> None:
 
 
 def test_cancelled_requests_keep_no_more_workers_than_the_limit() -> None:
+    def count_workers() -> int:
+        pool = trio.lowlevel.current_task().parent_nursery
+        assert pool is not None
+        return len(pool.child_tasks)
+
     async def main() -> None:
-        async with aio.open(sleeper, settings=LOCAL) as node:
-            calls = [asyncio.ensure_future(node.call(sleep, timeout=50.0)) for _ in range(200)]
+        async with aio.open(settings=LOCAL) as node:
+            calls = [asyncio.ensure_future(node.wait_left()) for _ in range(200)]
             await asyncio.sleep(0.5)
             for call in calls:
                 call.cancel()
             await asyncio.gather(*calls, return_exceptions=True)
             await asyncio.sleep(0.2)
-            assert len(node._front_end._portal._idle) <= IDLE_WORKERS_MAX  # type: ignore[attr-defined]
+            assert 0 < node._front_end.run_now(count_workers) <= IDLE_MAX  # type: ignore[attr-defined]
 
     asyncio.run(main())
 

@@ -29,6 +29,7 @@ from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
 from microos._base.handle import call_depth
 from microos._base.scheduler import Scheduler, TrioScheduler
+from microos._base.task_pool import TaskPool
 from microos._base.types import BootId, NodeId
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.call_streams import CallStreams
@@ -36,7 +37,6 @@ from microos._cluster.calls.handlers import HandlerSupervisor
 from microos._cluster.calls.incoming import Handler
 from microos._cluster.calls.outgoing import CallerStreams, FailIfPeerDead, Outcome, OutcomeWaiter
 from microos._cluster.calls.peer import CallPeer, DeferredResponder, InlineHandler, PendingCall
-from microos._cluster.calls.task_pool import TaskPool
 from microos._cluster.statistics import QueueStatistics
 from microos._net.data_connection import DataConnection
 from microos._security.access import actor

@@ -14,7 +14,7 @@ from weakref import WeakSet
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.scheduler import Waiter
-from microos._cluster.calls.task_pool import Job
+from microos._base.task_pool import Job
 from microos._cluster.data_path.foreign import ForeignScheduler
 from microos._portal.event_loop import LoopMailbox, callback_failure
 from microos._portal.portal import Portal

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from microos._base.handle import calling, in_node
+from microos._base.handle import current_front_end, in_node
 from microos._base.scheduler import Scheduler, TrioScheduler
+from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.calls.task_pool import TaskPool
 from microos._cluster.data_path.calls import PathCallDriver
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
@@ -97,7 +97,7 @@ class DataPaths:
         Args:
             needs_loop: Whether the operation needs tasks or timeouts, which threads don't have.
         """
-        front_end = calling.front_end
+        front_end = current_front_end.get()
         if front_end is None:
             return operation(None if self._is_closed else self._in_node_loop, *arguments)
         if not self._is_closed:

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 import trio
 import trio.testing
 
-from microos._cluster.calls.task_pool import IDLE_MAX, TaskPool
+from microos._base.task_pool import IDLE_MAX, TaskPool
 
 number_of_job: ContextVar[int] = ContextVar("number_of_job", default=-1)
 
