@@ -69,7 +69,7 @@ class Scheduler(Clock, Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """Whether the loop has stopped for good. Thread-safe."""
+        """Whether the loop has stopped permanently. Thread-safe."""
 
     def timeout_at(self, at: float) -> AbstractContextManager[Any]:
         """Return a `Cancellable` context manager that cancels its block at `at`."""

@@ -26,7 +26,7 @@ from microos._base.handle import in_node
 from microos._base.types import NodeId
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.combiner import UpdateCombiner
-from microos._cluster.data_path.paths import DataPath
+from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._cluster.statistics import QueueStatistics, names_of

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from microos._base import limits
@@ -32,6 +33,7 @@ from microos.ring.entry import (
     version_of,
     version_to_int,
 )
+from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 from microos.ring.store import name_of
 
@@ -81,15 +83,27 @@ class DurableBucket(Bucket[T]):
     def _time_left(self, deadline: float) -> float:
         return max(0.0, deadline - self._clock.now())
 
-    async def _reject_keys_in_memory(self, deadline: float) -> None:
-        def find(core: StoreCore, now: float) -> int:
-            return core.scan(self._prefix, b"", deadline=deadline, now=now)
+    async def _has_keys_in_memory(self, deadline: float) -> bool:
+        def scan(after: bytes, core: StoreCore, now: float) -> int:
+            return core.scan(self._prefix, after, deadline=deadline, now=now)
 
-        if not self._kernel.ring.current()[0].number:
-            return
-        page = await self._driver.run(f"scan {self.name}", find, deadline)
-        assert isinstance(page, ScanPage)
-        if page.names:
+        def read(name: bytes, core: StoreCore, now: float) -> int:
+            slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
+            return core.get(slot, name, consistency_one=False, deadline=deadline, now=now)
+
+        run: Any = partial(self._driver.run, f"scan {self.name}", deadline=deadline)
+        page = ScanPage([b""], False)
+        while page.names and not page.is_last:
+            page = await run(partial(scan, page.names[-1]))
+            # A replica that hasn't received a delete yet still lists the key.
+            for name in page.names:
+                entry = await run(partial(read, name))
+                if entry is not None and not is_tombstone(entry):
+                    return True
+        return False
+
+    async def _reject_keys_in_memory(self, deadline: float) -> None:
+        if self._kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
             raise RejectedError(
                 f"bucket {self.name!r} already contains in-memory keys and cannot be opened with "
                 "durable=True; copy the keys to a durable bucket with a different name, or "

@@ -19,7 +19,7 @@ from microos._base import limits
 from microos._base.handle import Handle, run_inline
 from microos._base.types import is_in_region
 from microos._cluster.calls.outgoing import CallerStreams
-from microos._cluster.data_path.paths import DataPath
+from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import advert_of
 from microos._portal.proxy import Adapter, SameLoopAdapter, adapt_middleware

@@ -208,6 +208,24 @@ class PathCallDriver(CallDriver):
             done(node_stopped_error())
 
 
+class DataPath:
+    """A scheduler, its RPC driver, and the features' state for it."""
+
+    def __init__(self, calls: PathCallDriver, on_error: Callable[[str, Exception], None]) -> None:
+        self.calls = calls
+        self.scheduler = calls.scheduler
+        self.on_error = on_error
+        self.parts: dict[object, Any] = {}
+        """Each feature's state for this path, which the feature creates on first use."""
+        self.on_close: list[Callable[[], None]] = []
+
+    def close(self) -> None:
+        """Fail all running operations, and close all connections."""
+        for callback in self.on_close:
+            callback()
+        self.calls.close()
+
+
 def _cancel(call: RelayedCall) -> None:
     call.cancel()
 

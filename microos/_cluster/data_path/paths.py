@@ -23,7 +23,7 @@ from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.data_path.calls import PathCallDriver
+from microos._cluster.data_path.calls import DataPath, PathCallDriver
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
@@ -36,24 +36,6 @@ T = TypeVar("T")
 
 DRAIN_POLL_INTERVAL = 0.01
 """Seconds between checks of the application's handlers, whose loop may be too busy to report."""
-
-
-class DataPath:
-    """A scheduler, its RPC driver, and the features' state for it."""
-
-    def __init__(self, calls: PathCallDriver, on_error: Callable[[str, Exception], None]) -> None:
-        self.calls = calls
-        self.scheduler = calls.scheduler
-        self.on_error = on_error
-        self.parts: dict[object, Any] = {}
-        """Each feature's state for this path, which the feature creates on first use."""
-        self.on_close: list[Callable[[], None]] = []
-
-    def close(self) -> None:
-        """Fail all running operations, and close all connections."""
-        for callback in self.on_close:
-            callback()
-        self.calls.close()
 
 
 class DataPaths:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 from weakref import finalize
 
 import trio
@@ -28,14 +28,12 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.handle import in_node
-from microos._base.scheduler import Waiter
+from microos._base.scheduler import Scheduler, Waiter
+from microos._cluster.data_path.calls import DataPath
 from microos._cluster.data_path.foreign import ForeignScheduler
 from microos._portal.portal import CANCELLED, Portal, interruption_error
 from microos._portal.threads import current_job
 from microos.errors import MicroosError
-
-if TYPE_CHECKING:
-    from microos._cluster.data_path.paths import DataPaths
 
 T = TypeVar("T")
 
@@ -165,10 +163,21 @@ class _AbandonedError(BaseException):
     """Unwinds an operation whose handler has been cancelled, bypassing all retries."""
 
 
+class PathRegistry(Protocol):
+    """The part of `DataPaths` that the pool uses."""
+
+    open: dict[DataPath, None]
+    on_error: Callable[..., None]
+
+    def open_path(
+        self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]
+    ) -> DataPath: ...
+
+
 class PooledPath:
     """A data path that belongs to whichever thread holds its lock."""
 
-    def __init__(self, paths: DataPaths, scheduler: BlockingScheduler) -> None:
+    def __init__(self, paths: PathRegistry, scheduler: BlockingScheduler) -> None:
         self.scheduler = scheduler
         # The error may come from a signal handler, so it must reach the application.
         self.path = paths.open_path(scheduler, _reraise)
@@ -197,7 +206,7 @@ class PathLoan:
 class ThreadPaths:
     """A bounded pool of data paths. If all of them are in use, the node's thread takes over."""
 
-    def __init__(self, paths: DataPaths, portal: Portal, clock: Clock) -> None:
+    def __init__(self, paths: PathRegistry, portal: Portal, clock: Clock) -> None:
         self._paths = paths
         self._portal = portal
         self._clock = clock
