@@ -17,17 +17,18 @@ revocation, which close the link, therefore apply to data connections too.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 import trio
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._base.clock import next_second
+from microos._base.clock import Clock, next_second
 from microos._base.scheduler import Scheduler, TrioScheduler
-from microos._base.types import NodeId
+from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.handshake import (
     Bye,
@@ -39,12 +40,11 @@ from microos._net.handshake import (
     link_frame,
 )
 from microos._net.link import LINGER
+from microos._net.network import Network
+from microos._net.tls_stream import TlsSessionFactory
 from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
-
-if TYPE_CHECKING:
-    from microos._net.links import LinkManager
 
 DIAL_TIMEOUT = 5.0
 """Seconds allowed for a dial. No call waits for it."""
@@ -170,10 +170,25 @@ class DataConnection:
 _RPC = Channel.RPC
 
 
+class LinkTable(Protocol):
+    """The part of `LinkManager` that data connections share."""
+
+    me: Callable[[], Hello]
+    label: int
+    clock: Clock
+    network: Network
+    address_of: Callable[[NodeId], Address | None]
+    tls_factory: TlsSessionFactory | None
+    counters: Counter[str]
+
+    def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
+    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
+
+
 class DataConnections:
     """Opens and supervises data connections in the node's thread, whichever thread uses them."""
 
-    def __init__(self, links: LinkManager) -> None:
+    def __init__(self, links: LinkTable) -> None:
         self._links = links
         self._clock = links.clock
         self.server: DataConnectionUser | None = None

@@ -28,6 +28,7 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import (
     VERSION_SIZE,
     expiry_of,
+    is_tombstone,
     value_of,
     version_bytes,
     version_of,
