@@ -41,6 +41,9 @@ class Handle:
 
     __slots__ = ()
 
+    _needs_proxy = True
+    """False for an object that belongs to the application's event loop instead of the node's."""
+
     def __repr__(self) -> str:
         name = getattr(self, "name", None)
         return f"<{type(self).__name__} {name}>" if name else f"<{type(self).__name__}>"

@@ -9,12 +9,14 @@ through a `Scheduler`. This module implements it for trio, which also covers the
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import trio
 
 from microos._base.clock import Clock
+from microos._base.handle import in_node, in_node_now
 from microos.errors import MicroosError
 
 T = TypeVar("T")
@@ -87,6 +89,85 @@ class Scheduler(Clock, Protocol):
         """Run a coroutine in the node's thread, and return its result."""
 
 
+class WaitQueue:
+    """Like `trio.lowlevel.ParkingLot`, but for any scheduler."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._waiters: dict[Waiter[None], None] = {}
+
+    async def park(self) -> None:
+        waiter = self._scheduler.waiter()
+        self._waiters[waiter] = None
+        await waiter.wait(partial(self._waiters.pop, waiter, None))
+
+    def unpark_all(self) -> None:
+        if self._waiters:
+            waiters, self._waiters = self._waiters, {}
+            for waiter in waiters:
+                waiter.settle(None)
+
+
+class BackgroundTask(Protocol):
+    """A task that `TaskScheduler.spawn` has started."""
+
+    def cancel_soon(self) -> None:
+        """Cancel the task. This is safe in any thread, and in `__del__`."""
+
+    async def stop(self) -> None:
+        """Cancel the task, and wait for it to exit."""
+
+
+class TaskScheduler(Scheduler, Protocol):
+    """A scheduler that can run streams, which need tasks. Threads don't have one."""
+
+    def enter(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Run a coroutine in this loop, from a coroutine marked with `in_caller`."""
+
+    def enter_now(self, function: Callable[[], object]) -> None:
+        """Like `enter`, but for a short function."""
+
+    def spawn(
+        self, function: Callable[[], Awaitable[None]], on_exit: Callable[[], None]
+    ) -> BackgroundTask:
+        """Start a task in a copy of the current context.
+
+        Args:
+            on_exit: Called when the task has exited, or if it will never start.
+        """
+
+    async def run_alongside(
+        self, main: Callable[[], Awaitable[None]], background: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Run two functions concurrently, and stop `background` when `main` exits."""
+
+    async def checkpoint(self) -> None:
+        """Let the loop poll its sockets and run other tasks."""
+
+    def raise_if_cancelled(self) -> None:
+        """Repeat a cancellation that application code has swallowed. trio does this by itself."""
+
+    def handler_failure(self, error: BaseException) -> Exception:
+        """Return the failure to report for application code's `BaseException`, or re-raise it."""
+
+
+class TrioTask:
+    """A `BackgroundTask` in the node's event loop."""
+
+    def __init__(self) -> None:
+        self.scope, self.ended = trio.CancelScope(), trio.Event()
+        self._token = trio.lowlevel.current_trio_token()
+
+    def cancel_soon(self) -> None:
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self.scope.cancel)
+
+    async def stop(self) -> None:
+        self.scope.cancel()
+        with trio.CancelScope(shield=True):
+            await self.ended.wait()
+
+
 class TrioScheduler:
     """Schedules work in the node's own event loop, while `run` is active."""
 
@@ -96,7 +177,7 @@ class TrioScheduler:
         self.timeout_at = clock.timeout_at
         self.waiter: Callable[[], Waiter[Any]] = Waiter
         self.nursery: trio.Nursery | None = None
-        """The nursery for the tasks of data connections, or None unless `run` is active."""
+        """The nursery for data connections and streams, or None unless `run` is active."""
         self._soon: list[Callable[[], object]] = []
         self._has_work = trio.Event()
 
@@ -112,6 +193,51 @@ class TrioScheduler:
 
     def in_node(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return coroutine
+
+    def enter(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return in_node(coroutine)
+
+    def enter_now(self, function: Callable[[], object]) -> None:
+        in_node_now(function)
+
+    def spawn(
+        self, function: Callable[[], Awaitable[None]], on_exit: Callable[[], None]
+    ) -> BackgroundTask:
+        task = TrioTask()
+
+        def end() -> None:
+            on_exit()
+            task.ended.set()
+
+        async def run() -> None:
+            try:
+                with task.scope:
+                    await function()
+            finally:
+                end()
+
+        if self.nursery is None:
+            end()
+        else:
+            self.nursery.start_soon(run)
+        return task
+
+    async def run_alongside(
+        self, main: Callable[[], Awaitable[None]], background: Callable[[], Awaitable[None]]
+    ) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(background)
+            await main()
+            nursery.cancel_scope.cancel()
+
+    async def checkpoint(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    def raise_if_cancelled(self) -> None:
+        pass
+
+    def handler_failure(self, error: BaseException) -> Exception:
+        raise error
 
     async def run(self) -> NoReturn:
         try:

@@ -14,7 +14,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast, overload
 
 import trio
 
@@ -22,7 +22,8 @@ from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
-from microos._base.handle import Handle, any_thread, in_caller, in_node
+from microos._base.handle import Handle, any_thread, current_front_end, in_caller, in_node
+from microos._base.scheduler import Scheduler, TaskScheduler
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver
 from microos._cluster.kernel import Kernel
@@ -54,7 +55,7 @@ from microos.service._endpoint import JsonContract, TypedContract
 from microos.service._remote import contract_of
 from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
-from microos.service._stream import Stream, call_with_arguments
+from microos.service._stream import Stream, call_with_arguments, wrap_iterators
 from microos.sync._leader_task import LeaderTasks
 from microos.sync._machine import LockMachine
 from microos.trace._traces import Traces
@@ -416,24 +417,33 @@ class Node(Handle):
             require_str("key", key)
         only = select(node, version, labels, fallback)
         contract = contract_of(callee)
-        values, stream = contract.without_stream(arguments)
+        front_end = current_front_end.get()
+        is_blocking = front_end is not None and front_end.is_blocking
+        values, stream = contract.without_stream(
+            wrap_iterators(arguments, front_end) if is_blocking else arguments
+        )
         if stream is None and not contract.yields:
             return self._call_unary(contract, values, timeout, key, only)
         if timeout is None and contract.timeout is None:
             timeout = math.inf
-        call: Callable[..., Any] = partial(self.router._call, timeout=timeout, key=key, only=only)
+        path = self._kernel.paths.for_streams(front_end)
+        scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
+
+        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
+            return self.router._call_on(path, *call, timeout, key, only, streams)
+
+        call: Callable[..., Any] = route
         if stream is not None:
-            call = partial(call_with_arguments, contract.name, stream, contract.encode_item, call)
+            encode = contract.encode_item
+            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
+        if not contract.yields:
+            return _send_stream(scheduler, contract, values, call, self._has_middleware)
         if self._has_middleware:
             # Middleware operates on decoded values, so leave the encoding to the router.
             call = partial(call, contract, values)
-        elif contract.yields:
-            call = partial(call, contract.encoded, (contract.encode(values),))
         else:
-            return _call_encoded(contract, values, call)
-        if contract.yields:
-            return self._stream(contract.name, contract.result_codec, call)
-        return call()
+            call = partial(call, contract.encoded, (contract.encode(values),))
+        return self._stream(scheduler, contract.name, contract.result_codec, call)
 
     @in_caller
     async def _call_unary(
@@ -450,18 +460,20 @@ class Node(Handle):
         body = contract.encode(arguments)
         return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
 
-    def _stream(self, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]) -> Stream[T]:
+    def _stream(
+        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
+    ) -> Stream[T]:
         """Return a stream of the items that `call(streams=...)` produces."""
         results = ItemReceiver[T](
             name,
             codec.hint,
-            clock=self._kernel.runtime.clock,
+            scheduler=scheduler,
             idle=self._kernel.settings.rpc.idle,
             at_caller=True,
             decode=codec.decode,
         )
         begin = partial(call, streams=CallerStreams(None, results))
-        return Stream(begin, results, self._kernel.tasks.spawn)
+        return Stream(begin, results)
 
     @any_thread
     def _call_json(
@@ -486,7 +498,7 @@ class Node(Handle):
         if not yields:
             return self.router._call(contract, arguments, timeout=timeout, only=only)
         call = partial(self.router._call, contract, arguments, timeout=stream_timeout, only=only)
-        return self._stream(endpoint, codec_of(bytes, endpoint), call)
+        return self._stream(self._kernel.calls.scheduler, endpoint, codec_of(bytes, endpoint), call)
 
     @in_caller
     async def publish(self, topic: str, message: Any) -> int:
@@ -742,11 +754,18 @@ class Node(Handle):
 
 
 @in_caller
-async def _call_encoded(
-    contract: TypedContract, arguments: tuple[Any, ...], call: Callable[..., Any]
+async def _send_stream(
+    scheduler: TaskScheduler,
+    contract: TypedContract,
+    arguments: tuple[Any, ...],
+    call: Callable[..., Any],
+    has_middleware: bool,
 ) -> Any:
+    """Make a call that takes a stream and returns a single value."""
+    if has_middleware:
+        return await scheduler.enter(call(contract, arguments))
     body = contract.encode(arguments)
-    return contract.decode(await in_node(call(contract.encoded, (body,))))
+    return contract.decode(await scheduler.enter(call(contract.encoded, (body,))))
 
 
 def current_node() -> Node:

@@ -118,5 +118,4 @@ def _can_bypass_node(service: Service, endpoint: Endpoint) -> bool:
     Limits stay in the node's thread, which can still shed load while the loop is overloaded.
     """
     is_limited = service.adaptive_limit or endpoint.limit is not None
-    has_streams = endpoint.yields or endpoint.stream_index is not None
-    return is_async(endpoint.handler) and not (service._is_reserved or is_limited or has_streams)
+    return is_async(endpoint.handler) and not (service._is_reserved or is_limited)

@@ -18,7 +18,6 @@ from contextlib import nullcontext
 from contextvars import copy_context
 from copy import copy
 from functools import partial
-from inspect import isasyncgen
 from traceback import walk_tb
 from typing import Any
 
@@ -30,11 +29,9 @@ from microos._portal.activity import current_activity
 from microos._portal.executor_jobs import ExecutorJobs
 from microos._portal.portal import Portal, PortalRequest
 from microos._portal.proxy import (
-    ForeignIterator,
     FrontEnd,
     HeldBlock,
     Proxy,
-    Send,
     attach_failure_note,
     block_starter,
     make_proxy,
@@ -103,6 +100,13 @@ async def run_from_any_loop(portal: Portal, coroutine: Coroutine[Any, Any, Any])
     return request.result()
 
 
+def wrong_loop_error() -> RuntimeError:
+    return RuntimeError(
+        "this node is bound to a different event loop; open a node in the current event loop, or "
+        "use microos.blocking from other threads"
+    )
+
+
 def _unshare(loop: Any) -> None:
     """Replace the selector of an event loop that a forked child process has inherited.
 
@@ -130,7 +134,7 @@ class AsyncioFrontEnd(FrontEnd):
         self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd
     ) -> None:
         self._portal = portal
-        self.check_process = portal.check_process
+        self.check_process, self.post = portal.check_process, portal.post
         self.loop = loop
         self._threads = threads
         self.is_in_loop = threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
@@ -141,7 +145,9 @@ class AsyncioFrontEnd(FrontEnd):
     # Called by the application.
 
     def wrap(self, handle: Any) -> Any:
-        """Return a proxy for a handle."""
+        """Return a proxy for a handle, if it needs one."""
+        if not handle._needs_proxy:
+            return handle
         base = AsyncioBlockProxy if hasattr(handle, "__aenter__") else Proxy
         if hasattr(handle, "__anext__"):
             base = AsyncioIteratorProxy
@@ -179,10 +185,7 @@ class AsyncioFrontEnd(FrontEnd):
         """Start a coroutine in the node's thread. Return the request and a completion future."""
         if asyncio.get_running_loop() is not self.loop:
             coroutine.close()
-            raise RuntimeError(
-                "this node is bound to a different event loop; open a node in the current event "
-                "loop, or use microos.blocking from other threads"
-            )
+            raise wrong_loop_error()
         self._threads.check_thread(coroutine)
         ended = self.loop.create_future()
         post = partial(self._mailbox.post, partial(_resolve, ended))
@@ -196,26 +199,6 @@ class AsyncioFrontEnd(FrontEnd):
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a short function in the node's thread, blocking the event loop until it returns."""
         return self._threads.run_now(function)
-
-    def to_node(self, argument: Any) -> Any:
-        """Wrap an async iterator for use by the node. Other arguments are returned unchanged."""
-        if hasattr(argument, "__aiter__"):
-            return ForeignIterator(partial(self._drain, argument))
-        return argument
-
-    async def _drain(self, items: Any, convert: Callable[[Any], Any], send: Send) -> None:
-        send_to_node = self.callback(send)
-
-        async def drain() -> None:
-            iterator = aiter(items)
-            try:
-                async for item in iterator:
-                    await send_to_node(convert(item))
-            finally:
-                if isasyncgen(iterator):
-                    await iterator.aclose()
-
-        await self.adapt(drain)()
 
     # Called by the node.
 

@@ -12,9 +12,9 @@ the same interface in every front end. Only the way of waiting for a result diff
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from inspect import getdoc, getmembers, iscoroutinefunction, isfunction, signature
+from inspect import getdoc, getmembers, iscoroutinefunction, isfunction
 from types import CoroutineType, MethodType
 from typing import Any, Protocol
 
@@ -29,6 +29,9 @@ from microos.errors import ShutdownError
 
 class Adapter(Protocol):
     """Lets a node call application code. Its methods are called in the node's thread."""
+
+    post: Callable[[Callable[[], object]], object]
+    """Lets application code schedule one of the node's functions without waiting for it."""
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
@@ -58,6 +61,8 @@ class Adapter(Protocol):
 
 class SameLoopAdapter:
     """The no-op adapter for applications that share the node's event loop."""
+
+    post: Callable[[Callable[[], object]], object] = staticmethod(lambda function: function())
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
@@ -103,37 +108,11 @@ class FrontEnd(Adapter, Protocol):
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and wait for its result."""
 
-    def to_node(self, argument: Any) -> Any:
-        """Convert an argument for use by the node. Only streams need any conversion."""
-
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def call(*arguments: Any) -> Any:
             return await function(*arguments)
 
         return lambda *arguments: self.run(call(*arguments))
-
-
-Send = Callable[[Any], Awaitable[None]]
-
-
-class ForeignIterator:
-    """An application iterator that the node can read from its own thread.
-
-    Args:
-        drain: A function that consumes the iterator, given `convert` and `send` callbacks. It
-            iterates in a single application task or thread, so that a generator keeps its context
-            variables and cancel scopes from one item to the next. Each item is converted in that
-            task or thread, and then sent from the node's thread.
-    """
-
-    def __init__(self, drain: Callable[[Callable[[Any], Any], Send], Awaitable[None]]) -> None:
-        self.drain = drain
-
-    def __aiter__(self) -> AsyncIterator[Any]:
-        """Always raise. This method only exists so that the object is detected as a stream."""
-        raise TypeError(
-            "an iterator can only be passed to an endpoint that accepts a request stream"
-        )
 
 
 def to_application(value: Any, front_end: FrontEnd) -> Any:
@@ -213,18 +192,12 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
     function = method.__func__
     check_process, run = front_end.check_process, front_end.run
     is_async, is_safe_here = iscoroutinefunction(function), is_thread_safe(function)
-    parameters = signature(method).parameters
-    # Only `Node.call` accepts a stream argument. For all other methods, iterators are passed
-    # through unchanged, as in the trio API.
-    takes_stream = "callee" in parameters
 
     @functools.wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
         check_process()
         if is_async:  # This only creates a coroutine, which is safe in any thread.
             return run(method(*arguments, **options))
-        if takes_stream:
-            arguments = (*arguments[:1], *map(front_end.to_node, arguments[1:]))
         if is_safe_here:
             return to_application(
                 call_with_front_end(front_end, method, *arguments, **options), front_end

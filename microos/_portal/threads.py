@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from _thread import allocate_lock
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -29,11 +29,9 @@ from microos._base.handle import Handle, call_depth, current_front_end, runs_in_
 from microos._portal.activity import current_activity
 from microos._portal.portal import CANCELLED, Portal, PortalRequest, interruption_error
 from microos._portal.proxy import (
-    ForeignIterator,
     FrontEnd,
     HeldBlock,
     Proxy,
-    Send,
     attach_failure_note,
     block_starter,
     make_proxy,
@@ -201,7 +199,7 @@ class BlockingFrontEnd(FrontEnd):
         self, portal: Portal, threads: int, observe: Callable[[str, object], None]
     ) -> None:
         self._portal = portal
-        self.check_process = portal.check_process
+        self.check_process, self.post = portal.check_process, portal.post
         self._call_pool = _HandlerPool(threads, observe)
         self._stream_pool = _HandlerPool(threads, observe)
         self.is_in_event_loop: Callable[[], bool] = bool
@@ -284,21 +282,6 @@ class BlockingFrontEnd(FrontEnd):
                 "this call would block the trio event loop; use the node returned by "
                 "`microos.open`, or make the call from a worker thread"
             )
-
-    def to_node(self, argument: Any) -> Any:
-        """Wrap an iterator for use by the node. Other arguments are returned unchanged."""
-        if hasattr(argument, "__next__"):
-            return ForeignIterator(partial(self._drain, argument))
-        return argument
-
-    async def _drain(self, items: Iterator[Any], convert: Callable[[Any], Any], send: Send) -> None:
-        send_to_node = self.callback(send)
-
-        def drain() -> None:
-            for item in items:
-                send_to_node(convert(item))
-
-        await self.run_function(drain)
 
     # Called by the node.
 

@@ -292,9 +292,6 @@ class _InlineFrontEnd:
     def run_now(self, function: Callable[[], R]) -> R:
         return function()
 
-    def to_node(self, argument: R) -> R:
-        return argument
-
     def wrap(self, handle: Handle) -> Proxy:
         kind = _BlockingIterator if hasattr(handle, "__anext__") else Proxy
         return make_proxy(kind, handle, cast(FrontEnd, self))

@@ -302,7 +302,7 @@ def _bind(
             receiver = ItemReceiver[Any](
                 name,
                 endpoint.takes,
-                clock=clock,
+                scheduler=clock,
                 idle=idle,
                 at_caller=False,
                 decode=endpoint.decode_item,
@@ -323,11 +323,14 @@ def _bind(
         """Serve a streaming call, cancelling it if its token expires or is revoked."""
         left = identity.expires + LEEWAY - clock.wall()
         with clock.timeout_at(clock.now() + left) as scope:
-            access.streams[scope.cancel] = identity.token
+            abort = partial(clock.call_threadsafe, scope.cancel)
+            access.streams[abort] = token = identity.token
             try:
-                return await run_in_steps(call, incoming)
+                # The node's thread may have revoked the token since the call was admitted.
+                if access.known(token) or (await clock.in_node(access.identify(token)))[0]:
+                    return await run_in_steps(call, incoming)
             finally:
-                del access.streams[scope.cancel]
+                del access.streams[abort]
         message = f"{name}: the token has expired or was revoked; retry with a new token"
         raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
 
@@ -459,12 +462,13 @@ def _arguments(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
 
 
 async def _send_async_items(
-    generator: Callable[..., Any], send: Callable[[Any], Awaitable[None]], *arguments: Any
+    generator: Callable[..., Any], send: Callable[[Any], Awaitable[None] | None], *arguments: Any
 ) -> None:
-    """Call `send` with each value that an async generator yields."""
+    """Call `send` with each value that an async generator yields, awaiting it if necessary."""
     async with aclosing(generator(*arguments)) as values:
         async for value in values:
-            await send(value)
+            if (waiting := send(value)) is not None:
+                await waiting
 
 
 def _send_items(
@@ -484,12 +488,12 @@ def _stream_results(
         send_all: Calls its first argument with each value that the generator yields.
     """
 
-    send_encoded = adapter.callback(results.send)
+    wait_for_room, post = adapter.callback(results.wait_for_room), adapter.post
 
     def send(value: Any) -> Any:
         item = endpoint.result(value, is_json=is_json)
         # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
-        return send_encoded(encode(item) if is_json else item)
+        return None if results.offer(encode(item) if is_json else item, post) else wait_for_room()
 
     async def run(*arguments: Any) -> None:
         failure: Exception | None = None

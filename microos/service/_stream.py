@@ -6,24 +6,24 @@
     await node.call(upload, "report.pdf", chunks())  # chunks() is an async iterator
 
 A streaming call lasts until all its streams have ended (`_cluster/calls/streams.py`). A
-server-streaming call runs in one of the node's background tasks, because the caller's own task is
-busy reading the items.
+server-streaming call runs in a background task, because the caller's own task is busy reading the
+items. Streams run in the application's event loop or, for threads, in the node's.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from inspect import isasyncgen
 from typing import Any, TypeVar
 
-import trio
-
-from microos._base.handle import in_caller, in_node
-from microos._base.iterator import ClosableIterator, Release
+from microos._base import forks
+from microos._base.handle import in_caller
+from microos._base.iterator import ClosableIterator
+from microos._base.scheduler import BackgroundTask, TaskScheduler, TrioScheduler
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
-from microos._portal.proxy import ForeignIterator
+from microos._portal.proxy import Adapter
 from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError
 
 T = TypeVar("T")
@@ -56,16 +56,12 @@ class Stream(ClosableIterator[T]):
         1200
     """
 
-    def __init__(
-        self,
-        begin: StartCall,
-        results: ItemReceiver[T],
-        spawn: Callable[[Callable[[], Awaitable[None]]], bool],
-    ) -> None:
+    _task: BackgroundTask | None = None
+
+    def __init__(self, begin: StartCall, results: ItemReceiver[T]) -> None:
         self._begin_call = begin
         self._results = results
-        self._spawn = spawn
-        self._ended = trio.Event()
+        self._needs_proxy = isinstance(results.scheduler, TrioScheduler)
 
     @in_caller
     async def __anext__(self) -> T:
@@ -75,49 +71,54 @@ class Stream(ClosableIterator[T]):
             MicroosError: Any error that `Node.call` can raise. Items sent before the failure are
                 delivered first.
         """
+        results = self._results
+        item = results.take()
+        if item is not None:
+            return results.decode(item)
         try:
-            item = await in_node(self._next())
+            if not self._is_started:
+                await results.scheduler.enter(self._start())
+            item = await results.receive()
         except UnavailableError as error:
             # A stopped node's error implies that the call was never executed, but that is only true
             # of this read. The handler may already have started.
             if error.reason == "stopped" and self._is_started:
                 raise _node_stopped_error() from error
             raise
-        return self._results.decode(item)
-
-    async def _receive(self) -> Any:
-        return await self._results.receive()
+        return results.decode(item)
 
     async def aclose(self) -> None:
         """Cancel the call if it is still running. The blocking API names this method `close`."""
-        self._close()
-        if self._is_started:
-            with trio.CancelScope(shield=True):
-                await self._ended.wait()
-        self._results.end()
+        await self._results.scheduler.enter(self._stop())
 
-    async def _acquire(self) -> Release:
+    async def _stop(self) -> None:
+        self._close()
+        self._results.close()
+        if self._task is not None:
+            await self._task.stop()
+
+    async def _acquire(self) -> None:
+        if self._is_closed:
+            return
         # `run` must not hold a reference to `self`, or an abandoned stream would never be garbage
         # collected and `__del__` couldn't cancel the call.
-        begin, results, ended = self._begin_call, self._results, self._ended
-        scope = trio.CancelScope()
+        begin, results = self._begin_call, self._results
 
         async def run() -> None:
-            error: Exception | None = _node_stopped_error()
             try:
-                with scope:
-                    await begin()
-                error = None
-            except Exception as caught:
-                error = caught
-            finally:
+                await begin()
+            except Exception as error:
                 results.end(error)
-                ended.set()
+            except BaseException as error:
+                results.end(results.scheduler.handler_failure(error))
+            else:
+                results.end()
 
-        if not self._spawn(run):
-            results.end(_node_stopped_error())
-            ended.set()
-        return scope.cancel
+        self._task = results.scheduler.spawn(run, partial(results.end, _node_stopped_error()))
+
+    def __del__(self) -> None:
+        if self._task is not None and not self._is_closed and self._process == forks.process:
+            self._task.cancel_soon()
 
 
 def _node_stopped_error() -> UncertainError:
@@ -127,7 +128,38 @@ def _node_stopped_error() -> UncertainError:
     )
 
 
+class BlockingItems:
+    """A thread's iterator, passed as the stream argument of a call."""
+
+    def __init__(self, items: Iterator[Any], threads: Adapter) -> None:
+        self._items = items
+        self._threads = threads
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        """Always raise. This method only exists so that the object is detected as a stream."""
+        raise TypeError(
+            "an iterator can only be passed to an endpoint that accepts a request stream"
+        )
+
+    async def send_all(self, encode: Callable[[Any], bytes], sender: ItemSender) -> None:
+        """Iterate in a single worker thread, so that a generator keeps its thread-local state."""
+        wait_for_room, post = self._threads.callback(sender.wait_for_room), self._threads.post
+
+        def send() -> None:
+            for item in self._items:
+                if not sender.offer(encode(item), post):
+                    wait_for_room()
+
+        await self._threads.run_function(send)
+
+
+def wrap_iterators(arguments: tuple[Any, ...], threads: Adapter) -> tuple[Any, ...]:
+    """Mark the iterators among a thread's arguments as streams."""
+    return tuple([BlockingItems(a, threads) if hasattr(a, "__next__") else a for a in arguments])
+
+
 async def call_with_arguments(
+    scheduler: TaskScheduler,
     name: str,
     arguments: AsyncIterable[Any],
     encode: Callable[[Any], bytes],
@@ -149,7 +181,8 @@ async def call_with_arguments(
             wrongly imply that the call had no effect, so such an error is wrapped in
             `UncertainError` if the handler may have started.
     """
-    sender, results = ItemSender(name), None if streams is None else streams.results
+    sender = ItemSender(name, scheduler)
+    results = None if streams is None else streams.results
     failure: Exception | None = None
     has_invalid_item = False
     """Whether `failure` is a validation error for an item, rather than raised by the iterator."""
@@ -164,40 +197,44 @@ async def call_with_arguments(
             raise
         return encoded
 
+    async def send_all() -> None:
+        if isinstance(arguments, BlockingItems):
+            await arguments.send_all(encode_item, sender)
+            return
+        items = aiter(arguments)
+        try:
+            async for item in items:
+                if not sender.offer(encode_item(item)):
+                    await sender.wait_for_room()
+        finally:
+            if isasyncgen(items):
+                await items.aclose()
+
     async def send() -> None:
         nonlocal failure
         try:
-            if isinstance(arguments, ForeignIterator):
-                await arguments.drain(encode_item, sender.send)
-            else:
-                async for item in arguments:
-                    await sender.send(encode_item(item))
-        except Exception as error:
-            failure = error
+            await send_all()
+        except BaseException as error:
+            failure = error if isinstance(error, Exception) else scheduler.handler_failure(error)
             remote_error = RemoteError(
                 f"{name}: the input stream was aborted because the caller's iterator raised "
-                f"{type(error).__name__}",
+                f"{type(failure).__name__}",
                 reason="caller",
             )
             sender.end(remote_error)
         else:
             sender.end()
 
-    async def send_and_close() -> None:
-        if isasyncgen(arguments):
-            async with aclosing(arguments):
-                await send()
-        else:
-            await send()
-
     result, error = None, None
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(send_and_close)
+
+    async def make_call() -> None:
+        nonlocal result, error
         try:
             result = await call(*call_arguments, streams=CallerStreams(sender, results))
         except Exception as caught:
             error = caught
-        nursery.cancel_scope.cancel()
+
+    await scheduler.run_alongside(make_call, send)
     denies_effects = isinstance(failure, UnavailableError | RejectedError)
     if denies_effects and not has_invalid_item and not isinstance(error, UnavailableError):
         raise UncertainError(

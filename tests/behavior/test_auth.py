@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -41,6 +41,27 @@ async def test_accounts_are_returned_without_the_hash_of_their_secret(app: App) 
     assert billing == accounts.get("billing") == await accounts.authenticate("billing", secret)
     assert (billing.has_secret, browser.has_secret) == (True, False)
     assert not hasattr(billing, "secret")
+
+
+async def test_a_running_stream_ends_when_its_token_is_revoked(app: App) -> None:
+    feed = Service("feed")
+
+    @feed.rpc
+    async def export() -> AsyncIterator[bytes]:
+        while True:
+            yield bytes(10_000)
+
+    node = await app.open(feed)
+    secret = await node.auth.accounts.create("ann")
+    identity = await node.auth.verify((await node.auth.issue("ann", secret)).access_token)
+
+    with acting_as(identity):
+        async with node.call(export) as items:
+            await anext(items)
+            await node.auth.revoke(identity.token)
+            with pytest.raises(UnauthorizedError):
+                async for _ in items:
+                    pass
 
 
 async def test_a_token_is_valid_on_every_node_until_it_is_revoked(app: App) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import signal
 import threading
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -57,6 +57,11 @@ async def prices(items: AsyncIterator[str]) -> AsyncIterator[int]:
         running["prices"] -= 1
 
 
+@shop.rpc
+def prices_in_thread(items: Iterator[str]) -> Iterator[int]:
+    yield from map(len, items)
+
+
 class Interrupt(trio.abc.Instrument):
     """Calls a function when the node's event loop takes the nth step for a request."""
 
@@ -90,12 +95,12 @@ def in_node(node: Any, function: Callable[[], Any]) -> Any:
     return node._front_end.run_now(function)
 
 
-async def stream(node: microos.Node) -> None:
+async def stream(node: microos.Node, handler: Any = prices) -> None:
     async def items() -> AsyncIterator[str]:
         for item in ("a", "bc"):
             yield item
 
-    async with node.call(prices, items()) as lengths:
+    async with node.call(handler, items()) as lengths:
         assert [length async for length in lengths] == [1, 2]
 
 
@@ -120,7 +125,8 @@ OPERATIONS: dict[str, Callable[[microos.Node], Awaitable[object]]] = {
     "put": lambda node: node.kv.bucket("carts", int).put("ann", 1),
     "set": lambda node: node.config.set("limits", 1),
     "update": update,
-    "stream": stream,
+    "call with streams": stream,
+    "relayed stream": partial(stream, handler=prices_in_thread),
     "lock": lock,
     "watch": watch,
 }

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from itertools import count
 from math import inf
+from typing import Any
 
 import trio
 
@@ -261,8 +262,8 @@ class CallDriver:
                 the callee's load report.
         """
         if streams is not None:
-            post = partial(
-                self.post,
+            return self._attempt_streaming(
+                streams,
                 node_id,
                 endpoint,
                 body,
@@ -275,7 +276,6 @@ class CallDriver:
                 gather=True,
                 fail_if_peer_dead=fail_if_peer_dead,
             )
-            return self._streams.attempt(endpoint, streams, post)
         waiter: OutcomeWaiter = self.scheduler.waiter()
         cancel = self.post(
             node_id,
@@ -292,6 +292,12 @@ class CallDriver:
             fail_if_peer_dead=fail_if_peer_dead,
         )
         return waiter.wait(cancel)
+
+    def _attempt_streaming(
+        self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
+    ) -> Awaitable[ResponseFrame]:
+        post = partial(self.post, node_id, endpoint, *call, **options)
+        return self._streams.attempt(endpoint, streams, post)
 
     # Link events.
 

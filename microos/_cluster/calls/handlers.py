@@ -10,9 +10,8 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
 from microos._base.handle import call_depth
-from microos._base.scheduler import Cancellable
+from microos._base.scheduler import Cancellable, Scheduler
 from microos._base.task_pool import JobRunner
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -37,7 +36,7 @@ class HandlerSupervisor:
         nobody: A placeholder peer for handlers that don't belong to a call.
     """
 
-    _clock: Clock
+    _clock: Scheduler
     _streams: CallStreams
     _pump_soon: Callable[[CallPeer], None]
     _on_error: Callable[[str, Exception], None]
@@ -72,7 +71,7 @@ class HandlerSupervisor:
             peer.scopes[call.id] = None
             if call.flags & STREAMS:
                 # Register the stream now, because the first pull request follows immediately.
-                peer.streams[False, call.id] = ItemSender(call.endpoint)
+                peer.streams[False, call.id] = ItemSender(call.endpoint, self._clock)
             self.workers.start(self._handle, peer, call, handler)
 
     def start(self, endpoint: str, handler: Handler) -> None:

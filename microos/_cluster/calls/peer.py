@@ -13,6 +13,7 @@ from microos._base.types import BootId, NodeId
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._net.data_connection import DataConnection
+from microos.errors import MicroosError
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import CallArrived
 from microos.rpc.reassembly import ReassemblyTotal
@@ -78,6 +79,10 @@ class DeferredResponder:
 
     def __call__(self, body: bytes) -> None:
         self.peer.connection.respond(self._id, body, None)
+        self._pump(self.peer)
+
+    def fail(self, error: MicroosError) -> None:
+        self.peer.connection.fail(self._id, error, None)
         self._pump(self.peer)
 
 

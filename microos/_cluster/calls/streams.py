@@ -15,26 +15,29 @@ the producer buffers at most one flow control window.
 `position` acknowledges all earlier items. If a response is lost, the consumer repeats its request
 and the producer resends the batch, so items are never lost, duplicated or reordered during the main
 call.
+
+Each end belongs to one event loop, but its items may be produced or consumed in another thread.
+`ItemSender.offer` and `ItemReceiver.take` only touch a buffer, so that thread enters the loop only
+when it has to wait, which is about once per batch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from operator import length_hint
+from operator import call, length_hint
 from struct import Struct
-from typing import Annotated, Any, Generic, Protocol, TypeVar
+from typing import Annotated, Any, Generic, Protocol, TypeVar, cast
 
 import msgspec
-import trio
 
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.exceptions import mark_as_request_error
-from microos._base.handle import Handle, in_caller, in_node, in_node_now
+from microos._base.handle import Handle, in_caller
+from microos._base.scheduler import Scheduler, TaskScheduler, WaitQueue
 from microos._values import InvalidValueError
 from microos.errors import (
     LimitError,
@@ -61,6 +64,11 @@ doubles each time, because a large item may take longer to transfer over a slow 
 
 RETRY_DELAY = 0.05
 """Seconds before a consumer retries a failed pull request."""
+
+TIME_SLICE = 0.005
+"""Seconds for which a producer or consumer may run on its buffer alone. It then passes through the
+event loop, so that it notices a cancellation and doesn't starve the loop.
+"""
 
 
 class PullRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -96,22 +104,27 @@ class ItemSender:
         endpoint: The main call's endpoint, for error messages.
     """
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, scheduler: Scheduler) -> None:
         self._endpoint = endpoint
+        self._scheduler = cast(TaskScheduler, scheduler)
         self._position = 0
         """The number of acknowledged items."""
         self._sent: list[bytes] = []
         """Items that have been sent but not yet acknowledged."""
         self._waiting: list[bytes] = []
-        self._waiting_bytes = 0
+        # Each counter has a single writer, because the producer may run in another thread.
+        self._bytes_offered = self._bytes_sent = 0
+        self._is_flush_posted = False
+        self._slice_ends = scheduler.now() + TIME_SLICE
         self._respond: Callable[[bytes], None] | None = None
         """The callback that responds to the consumer's outstanding pull request, if any."""
         self._has_ended = False
         self._end_is_sent = False
         """Whether the end of the stream has been sent but not yet acknowledged."""
         self._failure: FailureFrame | None = None
-        self._has_room = trio.lowlevel.ParkingLot()
-        self._all_arrived = trio.Event()
+        self._has_arrived = False
+        """Whether the consumer has acknowledged the end of the stream."""
+        self._changed = WaitQueue(scheduler)
 
     @property
     def has_started(self) -> bool:
@@ -126,21 +139,42 @@ class ItemSender:
                 f"{limits.STREAM_ITEM_MAX} bytes; split it into smaller items"
             )
 
-    async def send(self, item: bytes) -> None:
-        """Send one item, blocking while the window is full.
+    def offer(self, item: bytes, post: Callable[[Callable[[], object]], object] = call) -> bool:
+        """Queue one item, and return whether the producer may continue without `wait_for_room`.
+
+        Args:
+            post: Schedules a function in the stream's event loop, if called from another thread.
 
         Raises:
             LimitError: If the item is too large.
         """
         self.check_size(item)
-        while (
-            self._waiting_bytes >= limits.STREAM_WINDOW_BYTES
-            or len(self._waiting) >= limits.STREAM_WINDOW_ITEMS
-        ):
-            await self._has_room.park()
+        self._bytes_offered += len(item)
         self._waiting.append(item)
-        self._waiting_bytes += len(item)
-        self._flush()
+        if self._respond is not None and not self._is_flush_posted:
+            self._is_flush_posted = True
+            post(self._flush)
+        return not self._is_full() and self._scheduler.now() < self._slice_ends
+
+    def _is_full(self) -> bool:
+        return (
+            self._bytes_offered - self._bytes_sent >= limits.STREAM_WINDOW_BYTES
+            or len(self._waiting) >= limits.STREAM_WINDOW_ITEMS
+        )
+
+    async def wait_for_room(self) -> None:
+        """Block while the window is full, and start a new time slice."""
+        self._scheduler.raise_if_cancelled()
+        if not self._is_full():
+            await self._scheduler.checkpoint()
+        while self._is_full():
+            await self._changed.park()
+        self._slice_ends = self._scheduler.now() + TIME_SLICE
+
+    async def send(self, item: bytes) -> None:
+        """Send one item from the stream's own event loop. See `offer`."""
+        if not self.offer(item):
+            await self.wait_for_room()
 
     def end(self, error: MicroosError | None = None) -> None:
         """End the stream after the items already queued, optionally with an error."""
@@ -151,10 +185,13 @@ class ItemSender:
 
     async def wait_arrived(self) -> None:
         """Wait until the consumer has acknowledged every item and the end of the stream."""
-        await self._all_arrived.wait()
+        while not self._has_arrived:
+            self._scheduler.raise_if_cancelled()
+            await self._changed.park()
 
     def _flush(self) -> None:
-        if self._respond is not None:
+        self._is_flush_posted = False
+        if self._respond is not None and (self._waiting or self._has_ended):
             respond, self._respond = self._respond, None
             respond(self._next_batch())
 
@@ -176,30 +213,34 @@ class ItemSender:
         self._sent = []
         if self._end_is_sent:
             self._end_is_sent = False
-            self._all_arrived.set()
-        if self._all_arrived.is_set():
+            self._has_arrived = True
+            self._changed.unpark_all()
+        if self._has_arrived:
             # The stream is complete; only the call's final response remains to be sent.
             return None
+        # Set this before checking for items. `offer` does the opposite, so no item can be missed.
+        self._respond = respond
         if not (self._waiting or self._has_ended):
-            self._respond = respond
             return None
+        self._respond = None
         return self._next_batch()
 
     def _next_batch(self) -> bytes:
         """Move the next items from `_waiting` to `_sent`, and return them encoded."""
         waiting = self._waiting
         count = min(len(waiting), limits.STREAM_BATCH_ITEMS)
-        if self._waiting_bytes > limits.STREAM_BATCH_BYTES:
+        if self._bytes_offered - self._bytes_sent > limits.STREAM_BATCH_BYTES:
             size = count = 0
             for item in waiting[: limits.STREAM_BATCH_ITEMS]:
                 size += len(item)
                 if count and size > limits.STREAM_BATCH_BYTES:
                     break
                 count += 1
-        self._sent, self._waiting = waiting[:count], waiting[count:]
-        self._waiting_bytes -= sum(map(len, self._sent))
+        self._sent = waiting[:count]
+        del waiting[:count]
+        self._bytes_sent += sum(map(len, self._sent))
         self._end_is_sent = self._has_ended and not self._waiting
-        self._has_room.unpark_all()
+        self._changed.unpark_all()
         return self._encode_batch()
 
     def _encode_batch(self) -> bytes:
@@ -234,7 +275,7 @@ class ItemReceiver(Handle, Generic[T]):
         endpoint: str,
         of: Any,
         *,
-        clock: Clock,
+        scheduler: Scheduler,
         idle: float,
         at_caller: bool,
         decode: Callable[[Any], T] | None = None,
@@ -243,7 +284,8 @@ class ItemReceiver(Handle, Generic[T]):
         self._of = of
         self._decode: Callable[[Any], T] = decode or Decoder(of)
         self._decoded = 0
-        self._clock = clock
+        self.scheduler = cast(TaskScheduler, scheduler)
+        self._slice_ends = 0.0
         self._idle = idle
         self._at_caller = at_caller
 
@@ -260,7 +302,7 @@ class ItemReceiver(Handle, Generic[T]):
         """The prefetched batch that follows `_items`, if it has arrived."""
         self._position = 0
         """The stream position after `_items`, counting the end as an item."""
-        self._changed = trio.lowlevel.ParkingLot()
+        self._changed = WaitQueue(scheduler)
         self._is_over = False
         """Whether the last batch has arrived."""
         self._error: Exception | None = None
@@ -281,7 +323,7 @@ class ItemReceiver(Handle, Generic[T]):
             end_call: Fails the main call with an error from this stream.
         """
         self._pull, self._end_call = pull, end_call
-        self._seen_at = self._clock.now()
+        self._seen_at = self.scheduler.now()
         self._check_progress()
         self._request()
 
@@ -312,7 +354,21 @@ class ItemReceiver(Handle, Generic[T]):
             MicroosError: If the stream failed. The error is raised after all items that preceded
                 the failure have been returned.
         """
-        return self.decode(await in_node(self.receive()))
+        item = self.take()
+        return self.decode(await self.receive() if item is None else item)
+
+    def take(self) -> msgspec.Raw | None:
+        """Return the next encoded item, or None if the reader must use `receive`. Thread-safe."""
+        return next(self._items, None) if self.scheduler.now() < self._slice_ends else None
+
+    async def receive(self) -> msgspec.Raw:
+        """Wait for the next encoded item, in a coroutine marked with `in_caller`."""
+        while True:
+            # The item stays in the buffer during the wait, so a cancellation can't lose it.
+            await self.scheduler.enter(self._wait_readable())
+            self._slice_ends = self.scheduler.now() + TIME_SLICE
+            for item in self._items:
+                return item
 
     def decode(self, item: msgspec.Raw) -> T:
         """Decode the next item in the reader's thread. An invalid item ends the stream."""
@@ -321,14 +377,14 @@ class ItemReceiver(Handle, Generic[T]):
             return self._decode(item)
         except (InvalidValueError, MicroosError) as cause:
             error = self._wrong_type(self._decoded, cause)
-            in_node_now(partial(self._abort, error))
+            self.scheduler.enter_now(partial(self._abort, error))
             raise error from cause
 
-    async def receive(self) -> msgspec.Raw:
-        """Return the next item in its encoded form."""
-        while True:
-            for item in self._items:
-                return item
+    async def _wait_readable(self) -> None:
+        """Wait until `_items` isn't empty, or raise the error that ends the iteration."""
+        if length_hint(self._items):
+            await self.scheduler.checkpoint()
+        while not length_hint(self._items):
             if self._batch is not None:
                 batch, self._batch = self._batch, None
                 self._open_batch(batch)
@@ -336,6 +392,12 @@ class ItemReceiver(Handle, Generic[T]):
                 raise self._error or StopAsyncIteration
             else:
                 await self._changed.park()
+
+    def close(self) -> None:
+        """End the stream, and discard the unread items and any error."""
+        self._items, self._batch = iter(()), None
+        self.end()
+        self._error = None
 
     def _open_batch(self, batch: bytes) -> None:
         """Unpack a batch into its items, and prefetch the next batch."""
@@ -409,13 +471,13 @@ class ItemReceiver(Handle, Generic[T]):
         elif self._pull is not None:
             if outcome.reason == "deadline":
                 self._timeouts += 1
-            self._cancel_request = self._clock.call_at(
-                self._clock.now() + RETRY_DELAY, self._request
+            self._cancel_request = self.scheduler.call_at(
+                self.scheduler.now() + RETRY_DELAY, self._request
             )
 
     def _check_progress(self) -> None:
         """Enforce the idle timeout, rescheduling this check while the main call is in flight."""
-        now = self._clock.now()
+        now = self.scheduler.now()
         left = length_hint(self._items) + (self._batch is not None)
         seen = (self._position, left)
         if seen != self._seen or not left:
@@ -429,4 +491,4 @@ class ItemReceiver(Handle, Generic[T]):
             )
             self._end_call(error)
             return
-        self._stop_timer = self._clock.call_at(now + self._idle / 4, self._check_progress)
+        self._stop_timer = self.scheduler.call_at(now + self._idle / 4, self._check_progress)

@@ -238,7 +238,7 @@ class ClientGroup:
         feed = ItemReceiver[FeedResponse](
             FEED,
             FeedResponse,
-            clock=self._clock,
+            scheduler=self._calls.scheduler,
             idle=self._local.settings.rpc.idle,
             at_caller=True,
         )

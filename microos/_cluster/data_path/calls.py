@@ -11,6 +11,7 @@ covers requests to this node's own replicas and `def` handlers, which need the n
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import closing
 from functools import partial
 from math import inf
 from typing import Any
@@ -22,12 +23,13 @@ from microos._base.callbacks import do_nothing
 from microos._base.scheduler import Scheduler
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.calls.outgoing import Outcome
+from microos._cluster.calls.outgoing import CallerStreams, Outcome
 from microos._cluster.calls.peer import CallPeer
+from microos._cluster.data_path.streams import StreamRelay
 from microos._net.data_connection import DataConnection
 from microos._net.links import LinkManager
 from microos.errors import MicroosError, NoQuorumError, UncertainError
-from microos.rpc.messages import INTERNAL_PREFIX
+from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
 
 DIAL_INTERVAL = 1.0
 """Minimum seconds between a successful dial and the next one to the same node."""
@@ -107,7 +109,7 @@ class PathCallDriver(CallDriver):
         **options: Any,
     ) -> Callable[[], None]:
         if self._is_closed:
-            done(NoQuorumError("the node has stopped; open a new node", reason="stopped"))
+            done(_not_sent_error())
             return do_nothing
         call, scheduler = RelayedCall(), self.scheduler
         self._relayed[call] = done
@@ -125,6 +127,31 @@ class PathCallDriver(CallDriver):
 
         scheduler.call_in_node(start)
         return cancel
+
+    async def _attempt_streaming(
+        self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
+    ) -> ResponseFrame:
+        peer = self._peer_for(node_id, endpoint)
+        if peer is not None:
+            return await super()._attempt_streaming(
+                streams, node_id, endpoint, *call, peer=peer, **options
+            )
+        if self._is_closed:
+            raise _not_sent_error()
+        relay = StreamRelay(self.scheduler, streams)
+        options["metadata"] = options["metadata"] and dict(options["metadata"])
+
+        async def attempt() -> ResponseFrame:
+            self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
+            try:
+                return await self._node._attempt_streaming(
+                    relay.streams, node_id, endpoint, *call, **options
+                )
+            finally:
+                self._dial_soon(node_id, endpoint)
+
+        with closing(relay):
+            return await self.scheduler.in_node(attempt())
 
     def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
         """Start dialing a node, unless that is pointless for now. Called in the node's thread."""
@@ -228,6 +255,10 @@ class DataPath:
 
 def _cancel(call: RelayedCall) -> None:
     call.cancel()
+
+
+def _not_sent_error() -> MicroosError:
+    return NoQuorumError("the node has stopped; open a new node", reason="stopped")
 
 
 def node_stopped_error() -> MicroosError:

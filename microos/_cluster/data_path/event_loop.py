@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
 from math import inf
 from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
+from microos._base import forks
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
-from microos._base.scheduler import Waiter
+from microos._base.scheduler import BackgroundTask, Waiter
 from microos._base.task_pool import Job
 from microos._cluster.data_path.foreign import ForeignScheduler
-from microos._portal.event_loop import LoopMailbox, callback_failure
+from microos._portal.event_loop import (
+    CANCEL_TIMEOUT,
+    LoopMailbox,
+    callback_failure,
+    wrong_loop_error,
+)
 from microos._portal.portal import Portal
 from microos.errors import MicroosError
 
@@ -83,8 +89,23 @@ class AsyncioCancelScope:
         return is_only_cause and kind is asyncio.CancelledError
 
 
+class AsyncioTask(AsyncioCancelScope):
+    """A `BackgroundTask` in an asyncio event loop."""
+
+    task: asyncio.Task[Any]
+
+    def cancel_soon(self) -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            self.task.get_loop().call_soon_threadsafe(self.cancel)
+
+    async def stop(self) -> None:
+        if not self.task.done():
+            self.cancel()
+            await asyncio.wait([self.task], timeout=CANCEL_TIMEOUT)
+
+
 class AsyncioScheduler(ForeignScheduler):
-    """A `Scheduler` and `Selector` for an asyncio event loop, which also runs RPC handlers."""
+    """A `TaskScheduler` and `Selector` for an asyncio event loop, which also runs RPC handlers."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, portal: Portal, clock: Clock) -> None:
         super().__init__(portal, clock)
@@ -94,6 +115,8 @@ class AsyncioScheduler(ForeignScheduler):
         self._context = Context()
         self.call_soon: Callable[..., Any] = partial(loop.call_soon, context=self._context)
         self._mailbox = LoopMailbox(self._wake)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        """The tasks of `spawn`, because the loop only references them weakly."""
 
     @property
     def is_closed(self) -> bool:
@@ -141,8 +164,58 @@ class AsyncioScheduler(ForeignScheduler):
         # the scope has its task, and in the middle of processing a connection's frames.
         scope.task = asyncio.Task(job(scope, *arguments), loop=self._loop, context=Context())
 
+    async def enter(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        with closing(coroutine):
+            self._check_caller()
+            return await coroutine
+
+    def enter_now(self, function: Callable[[], object]) -> None:
+        function()
+
+    def _check_caller(self) -> None:
+        self._portal.check_process()
+        if asyncio._get_running_loop() is not self._loop:
+            raise wrong_loop_error()
+
+    def spawn(
+        self, function: Callable[[], Awaitable[None]], on_exit: Callable[[], None]
+    ) -> BackgroundTask:
+        def end(task: asyncio.Task[None]) -> None:
+            del self._tasks[task]
+            on_exit()
+
+        self._check_caller()
+        spawned = AsyncioTask()
+        spawned.task = asyncio.Task(forks.exit_if_forked(function), loop=self._loop)
+        self._tasks[spawned.task] = None
+        spawned.task.add_done_callback(end)
+        return spawned
+
+    async def run_alongside(
+        self, main: Callable[[], Awaitable[None]], background: Callable[[], Awaitable[None]]
+    ) -> None:
+        task = self.spawn(background, do_nothing)
+        try:
+            await main()
+        except GeneratorExit:  # This coroutine is being garbage collected, so it can't wait.
+            task.cancel_soon()
+            raise
+        except BaseException:
+            await task.stop()
+            raise
+        await task.stop()
+
+    async def checkpoint(self) -> None:
+        # A task that yields only once resumes before the callbacks of the sockets that are ready.
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+
+    def raise_if_cancelled(self) -> None:
+        task = asyncio.current_task()
+        if task is not None and task.cancelling() and task in _cancelled_by_microos:
+            raise asyncio.CancelledError
+
     def handler_failure(self, error: BaseException) -> Exception:
-        """Return the failure to report for a handler's `BaseException`, or re-raise it."""
         if isinstance(error, GeneratorExit) or (
             isinstance(error, asyncio.CancelledError)
             and asyncio.current_task() in _cancelled_by_microos

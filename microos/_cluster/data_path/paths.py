@@ -89,6 +89,12 @@ class DataPaths:
                 return (self._threads or self._open_pool())[0].run(operation, arguments)
         return in_node(operation(None, *arguments))
 
+    def for_streams(self, front_end: Any) -> DataPath | None:
+        """Return the path for a front end's streams, or None if they run in the node's thread."""
+        if front_end is None:
+            return None if self._is_closed else self._in_node_loop
+        return None if front_end.is_blocking else self.loop
+
     def open_path(
         self, scheduler: Scheduler, on_error: Callable[[str, Exception], None] | None = None
     ) -> DataPath:

@@ -13,6 +13,7 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
+from microos._base.scheduler import TrioScheduler
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos.errors import MicroosError, RemoteError, UncertainError
 from microos.rpc.messages import ResponseFrame
@@ -56,10 +57,10 @@ async def test_items_arrive_once_and_in_order_although_responses_are_lost(
 ) -> None:
     chance = Random(seed)
     last = chance.choice((0, 1, 5, 3000, 9000))
-    sender = ItemSender("test.stream")
+    sender = ItemSender("test.stream", TrioScheduler(SystemClock()))
     error = RemoteError("it has failed") if chance.random() < 0.5 else None
     receiver = ItemReceiver[int](
-        "test.stream", int, clock=SystemClock(), idle=1000.0, at_caller=False
+        "test.stream", int, scheduler=TrioScheduler(SystemClock()), idle=1000.0, at_caller=False
     )
 
     async def produce() -> None:
@@ -91,14 +92,14 @@ async def test_items_arrive_once_and_in_order_although_responses_are_lost(
 
 
 async def test_producer_waits_while_nothing_is_read(autojump_clock: MockClock) -> None:
-    sender = ItemSender("test.stream")
+    sender = ItemSender("test.stream", TrioScheduler(SystemClock()))
     sent = 0
 
     async def produce() -> None:
         nonlocal sent
         while True:
-            await sender.send(bytes(1000))
             sent += 1
+            await sender.send(bytes(1000))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(produce)
@@ -111,9 +112,9 @@ async def test_producer_waits_while_nothing_is_read(autojump_clock: MockClock) -
 
 
 async def test_several_tasks_share_the_items_of_a_stream(autojump_clock: MockClock) -> None:
-    sender = ItemSender("test.stream")
+    sender = ItemSender("test.stream", TrioScheduler(SystemClock()))
     receiver = ItemReceiver[int](
-        "test.stream", int, clock=SystemClock(), idle=1000.0, at_caller=False
+        "test.stream", int, scheduler=TrioScheduler(SystemClock()), idle=1000.0, at_caller=False
     )
     found: list[int] = []
 
