@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from contextvars import copy_context
-from copy import copy
 from functools import partial
 from traceback import walk_tb
 from typing import Any
@@ -473,8 +472,8 @@ class AsyncioIteratorProxy(AsyncioBlockProxy):
 
     async def __anext__(self) -> Any:
         """Return the next item. On cancellation, an in-flight item is kept for the next read."""
-        front_end = copy(self._front_end)
-        front_end.submit = self._receive  # type: ignore[method-assign]
+        front_end = object.__new__(AsyncioFrontEnd)  # `copy.copy` costs more than a buffered read.
+        vars(front_end).update(vars(self._front_end), submit=self._receive)
         return await front_end.run(self._handle.__anext__())  # type: ignore[attr-defined]
 
     async def _receive(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
