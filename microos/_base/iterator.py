@@ -34,7 +34,7 @@ class ClosableIterator(Handle, Generic[T]):
     _token: trio.lowlevel.TrioToken
 
     async def _acquire(self) -> Release | None:
-        """Start producing items. Runs in the node's thread."""
+        """Start producing items. Runs in the event loop that owns the iterator."""
         return None
 
     async def _receive(self) -> Any:

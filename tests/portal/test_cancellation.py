@@ -71,7 +71,7 @@ class Interrupt(trio.abc.Instrument):
         self._interrupt = interrupt
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        if task.name.endswith("Portal._work") and not self.has_ended:
+        if task.name.endswith("TaskPool._work") and not self.has_ended:
             self.left -= 1
             if self.left == 0:
                 self._interrupt()
@@ -80,7 +80,7 @@ class Interrupt(trio.abc.Instrument):
 def tasks() -> Counter[str]:
     """Return the node's tasks by name, excluding idle pooled workers."""
     found = running_tasks()
-    return Counter({name: n for name, n in found.items() if not name.endswith("Portal._work")})
+    return Counter({name: n for name, n in found.items() if not name.endswith("TaskPool._work")})
 
 
 def busy_queues(node: Any) -> dict[str, int]:

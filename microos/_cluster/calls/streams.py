@@ -172,9 +172,10 @@ class ItemSender:
         self._slice_ends = self._scheduler.now() + TIME_SLICE
 
     async def send(self, item: bytes) -> None:
-        """Send one item from the stream's own event loop. See `offer`."""
-        if not self.offer(item):
+        """Like `offer`, but for the node's own tasks. It only yields if the window is full."""
+        if self._is_full():
             await self.wait_for_room()
+        self.offer(item)
 
     def end(self, error: MicroosError | None = None) -> None:
         """End the stream after the items already queued, optionally with an error."""

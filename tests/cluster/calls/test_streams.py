@@ -98,8 +98,8 @@ async def test_producer_waits_while_nothing_is_read(autojump_clock: MockClock) -
     async def produce() -> None:
         nonlocal sent
         while True:
-            sent += 1
             await sender.send(bytes(1000))
+            sent += 1
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(produce)
