@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-import msgspec
 import trio
 
 from microos._base.types import FencingToken, NodeId
@@ -239,10 +238,8 @@ class NodesSimulation(Layer):
             if machine.process is process and machine.node is not None:
                 self._checker.on_diagnostic(process, machine.node, source, note)
 
-        runtime = msgspec.structs.replace(
-            machine.runtime(process, observe),
-            simulates_data_path=machine.number in self.config.data_paths,
-        )
+        machine.has_data_path = machine.number in self.config.data_paths
+        runtime = machine.runtime(process, observe)
         service, workload = self._workload(machine, process)
         try:
             async with (

@@ -36,10 +36,16 @@ class Bounds(msgspec.Struct, frozen=True):
 
 
 class Cluster(engine.Cluster):
-    """A simulated cluster that fails its scenario when a node breaks an invariant."""
+    """A simulated cluster that fails its scenario when a node breaks an invariant.
 
-    def __init__(self, nodes: int, **options: Any) -> None:
+    Args:
+        data_paths: Whether calls and store operations use a data path, as they do under asyncio.
+    """
+
+    def __init__(self, nodes: int, *, data_paths: bool = False, **options: Any) -> None:
         super().__init__(nodes, **options)
+        for machine in self._machines:
+            machine.has_data_path = data_paths
         self.sim, self.machines, self.departed = self._sim, self._machines, self._departed
         self.rules, self.hub, self.seeds = self._rules, self._hub, self._seeds
         self.zones, self.has_converged = self._zones, self._has_converged
@@ -118,6 +124,7 @@ def run_cluster(
     platform_events: bool = False,
     zones: Sequence[str] = (),
     within: float = SCENARIO_TIMEOUT,
+    data_paths: bool = False,
 ) -> Cluster:
     """Run a scenario in a new cluster, and return the cluster with its diagnostic events.
 
@@ -134,6 +141,7 @@ def run_cluster(
         middleware=middleware,
         platform_events=platform_events,
         zones=zones,
+        data_paths=data_paths,
     )
     cluster.run(scenario, within)
     return cluster

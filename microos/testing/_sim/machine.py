@@ -32,6 +32,8 @@ class SimulatedMachine:
         self.number = number
         self.name = f"n{number}"
         self.machine_clock = machine_clock
+        self.has_data_path = False
+        """Whether its nodes run a data path, as they would for an asyncio application."""
         self.memory_disk = MemoryDisk()
         self.boot = 0
         self.gate = Gate(sim)
@@ -105,6 +107,7 @@ class NodeMachine(SimulatedMachine):
             network=process.network,
             disk=self.memory_disk.attach(),
             observe=observe,
+            simulates_data_path=self.has_data_path,
         )
 
     async def wait(self, delay: int) -> None:

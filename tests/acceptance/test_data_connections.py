@@ -1,0 +1,144 @@
+"""Simulated scenarios for data connections: when they open, when they close, and life without."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+from microos._base import limits
+from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, UNRESPONSIVE_AFTER
+from microos.errors import UncertainError
+from microos.settings import Settings
+from tests.acceptance.work import ONCE, Work, hang
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+CALLER, SERVER = 0, 1
+
+
+def connections(cluster: Cluster, number: int) -> list[Any]:
+    return list(cluster[number]._kernel.transport.links.data._open)
+
+
+def run(scenario: Callable[[Cluster, Work], Awaitable[None]], **options: Any) -> None:
+    """Run a scenario once the caller has a data connection to the server."""
+    work = Work(SERVER)
+
+    async def connected(cluster: Cluster) -> None:
+        await work.wait_until_known(cluster)
+        await cluster[CALLER].call(ONCE, 0)
+        await cluster.sleep(0.1)
+        await scenario(cluster, work)
+
+    run_cluster(connected, 3, services=work, data_paths=True, **options)
+
+
+def test_calls_use_the_link_while_no_data_connection_is_allowed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "DATA_CONNECTIONS_PER_PEER", 0)
+
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        for id in range(1, 50):
+            assert await cluster[CALLER].call(ONCE, id) == (SERVER, id)
+            await cluster.sleep(0.1)
+        assert connections(cluster, CALLER) == connections(cluster, SERVER) == []
+        assert cluster[CALLER].statistics().counters.get("links.data_dials_failed", 0) <= 1
+
+    run(scenario)
+
+
+def test_closing_a_link_closes_its_data_connections_and_cancels_their_handlers() -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        async def call() -> None:
+            with pytest.raises(UncertainError):
+                await cluster[CALLER].call(ONCE, 1, timeout=60.0)
+
+        [accepted] = connections(cluster, SERVER)
+        work.behavior[SERVER] = hang
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            await cluster.wait_until(lambda: bool(work.runs_of(1)), 1.0)
+            closed_at = trio.current_time()
+            cluster[SERVER]._kernel.transport.links.close(cluster[CALLER].id, "revoked")
+            assert accepted.is_closed
+        assert work.runs_of(1)[0].ended == closed_at
+        await cluster.sleep(0.1)
+        assert connections(cluster, CALLER) == connections(cluster, SERVER) == []
+
+    run(scenario)
+
+
+def test_a_call_fails_when_the_host_of_its_data_connection_disappears() -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        work.behavior[SERVER] = hang
+        async with trio.open_nursery() as nursery:
+
+            async def crash() -> None:
+                await cluster.wait_until(lambda: bool(work.runs_of(1)), 1.0)
+                cluster.crash(SERVER, silent=True)
+
+            nursery.start_soon(crash)
+            started = cluster.now
+            with pytest.raises(UncertainError, match="connection was lost"):
+                await cluster[CALLER].call(ONCE, 1, timeout=100.0)
+        assert cluster.now - started < 20.0
+
+    run(scenario)
+
+
+def test_new_calls_avoid_a_data_connection_that_a_middlebox_blackholes() -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        [blackholed] = connections(cluster, CALLER)
+        blackholed.stream.send_nowait = len
+        end = cluster.now + UNRESPONSIVE_AFTER + 3 * CHECK_INTERVAL
+        while cluster.now < end:
+            with suppress(UncertainError):
+                await cluster[CALLER].call(ONCE, 1, timeout=1.0)
+            await cluster.sleep(3.0)
+        assert await cluster[CALLER].call(ONCE, 2) == (SERVER, 2)
+        assert blackholed not in connections(cluster, CALLER)
+
+    run(scenario)
+
+
+def test_a_slow_call_outlives_its_retired_connection_and_idle_connections_close() -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        work.behavior[SERVER] = lambda id: trio.sleep(40.0 * (id == 1))
+        [first] = connections(cluster, CALLER)
+        assert await cluster[CALLER].call(ONCE, 1, timeout=60.0) == (SERVER, 1)
+        assert first.is_closed
+
+        await cluster[CALLER].call(ONCE, 2)
+        await cluster.sleep(IDLE_AFTER / 2)
+        assert len(connections(cluster, CALLER)) == len(connections(cluster, SERVER)) == 1
+        await cluster.sleep(IDLE_AFTER / 2 + 3 * CHECK_INTERVAL)
+        assert connections(cluster, CALLER) == connections(cluster, SERVER) == []
+
+    run(scenario, settings=Settings.lan(trace={"rate": 0}), within=400.0)
+
+
+@pytest.mark.seeds(2)
+def test_a_stopping_node_responds_to_every_call_on_its_data_connections(seed: int) -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        work.behavior[SERVER] = lambda id: trio.sleep(id / 10)
+        results = []
+
+        async def call(id: int) -> None:
+            results.append(await cluster[CALLER].call(ONCE, id, timeout=30.0))
+
+        [connection] = connections(cluster, CALLER)
+        async with trio.open_nursery() as nursery:
+            for id in range(1, 21):
+                nursery.start_soon(call, id)
+            await cluster.wait_until(lambda: len(work.runs) == 21, 1.0)
+            await cluster.stop(SERVER)
+        assert sorted(results) == [(SERVER, id) for id in range(1, 21)]
+        assert connection.reads >= 20
+
+    run(scenario, seed=seed)

@@ -1,0 +1,162 @@
+"""Calls and store operations run in the caller's loop or thread, with unchanged guarantees."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+
+import microos
+from tests.behavior.app import PATIENCE, App
+from tests.data_paths import data_connections, in_node_thread
+
+
+@contextmanager
+def stalled(*nodes: Any) -> Iterator[None]:
+    """Block the threads of these nodes for the duration of the block."""
+    resume = threading.Event()
+    with ExitStack() as stack:
+        stack.callback(resume.set)
+        for node in nodes:
+            is_stalled = threading.Event()
+            in_node_thread(node, is_stalled.set)
+            in_node_thread(node, partial(resume.wait, PATIENCE))
+            is_stalled.wait(PATIENCE)
+        yield
+
+
+def skip_trio(app: App) -> None:
+    if app.front_end == "trio":
+        pytest.skip("a trio application shares its event loop with the node")
+
+
+async def connect(app: App, node: Any, operation: Any, count: int = 1) -> None:
+    """Repeat an operation until the node has opened `count` data connections for it."""
+
+    async def is_connected() -> bool:
+        await operation()
+        return sum(each.reads > 0 for each in data_connections(node)) >= count
+
+    await app.eventually(is_connected)
+
+
+async def test_calls_complete_while_the_threads_of_the_nodes_are_stalled(app: App) -> None:
+    skip_trio(app)
+    shop = microos.Service("shop")
+
+    @shop.rpc
+    async def echo(data: bytes) -> bytes:
+        return data
+
+    server, node = await app.open(shop), await app.open()
+    await connect(app, node, partial(node.call, echo, b""))
+
+    # The node's thread dispatches the calls to `def` handlers.
+    with stalled(node, *[server] * (app.front_end == "asyncio")):
+        for size in (0, 100, 3_000_000):
+            assert await node.call(echo, b"x" * size, timeout=PATIENCE / 2) == b"x" * size
+
+
+async def test_store_operations_complete_while_a_clients_node_is_stalled(app: App) -> None:
+    skip_trio(app)
+    node = await app.open(client=True)
+    counts = node.kv.bucket("counts", int)
+    await connect(app, node, partial(counts.put, "a", 0))
+
+    with stalled(node):
+        await counts.put_many({"a": 1, "b": 2}, timeout=PATIENCE / 2)
+        assert await counts.incr("a") == 2
+        assert await counts.update("a", lambda count: 10 * count, initial=0) == 20
+        await counts.put("c", 3, if_absent=True)
+        assert await counts.expire("c", PATIENCE)
+        await counts.delete("b")
+        assert not await counts.exists("b")
+        assert await counts.get_many(["a", "b", "c"]) == {"a": 20, "c": 3}
+
+
+async def test_concurrent_writers_never_share_a_version_or_lose_an_update(app: App) -> None:
+    await app.open(client=False)
+    counts = (await app.open()).kv.bucket("counts", int)
+
+    async def write(number: int) -> list[int]:
+        versions = []
+        for value in range(10):
+            versions.append(await counts.put("shared", value))
+            await counts.put(f"own-{number}", -1, consistency="one")
+            await counts.put(f"own-{number}", value)
+            assert await counts.get(f"own-{number}") == value
+            await counts.update("sum", lambda total: total + 1, initial=0)
+        return versions
+
+    # There are more writers than threads can borrow data paths.
+    written = await app.gather(*(partial(write, number) for number in range(12)))
+
+    assert len({version for versions in written for version in versions}) == 120
+    assert all(versions == sorted(versions) for versions in written)
+    assert await counts.get("sum") == 120
+
+
+async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app: App) -> None:
+    if app.front_end != "asyncio":
+        pytest.skip("only asyncio tasks can block a loop that isn't the node's")
+    shop, has_run = microos.Service("shop"), threading.Event()
+
+    @shop.rpc
+    def price(item: str) -> int:
+        has_run.set()
+        return 995
+
+    await app.open(shop)
+    node = await app.open()
+    await connect(app, node, partial(node.call, price, "book"))
+    has_run.clear()
+    deadline = time.monotonic() + 2.0
+
+    async def block_loop() -> None:
+        assert has_run.wait(PATIENCE)
+        time.sleep(max(0.0, deadline + 0.1 - time.monotonic()))  # noqa: ASYNC251
+
+    result, _ = await app.gather(partial(node.call, price, "book", timeout=2.0), block_loop)
+
+    assert result == 995
+
+
+async def test_a_stopping_node_finishes_the_calls_on_its_data_connections(app: App) -> None:
+    shop, started, rejections = microos.Service("shop"), [], []
+
+    @shop.rpc
+    async def export(size: int) -> bytes:
+        started.append(size)
+        if size:
+            await app.eventually(lambda: rejections)
+        return bytes(size)
+
+    node = await app.open()
+    connected: list[None] = []
+
+    async def serve() -> bytes:
+        async with app.running(shop):
+            connected.append(None)
+            await app.eventually(lambda: any(started))
+        return b""
+
+    async def call() -> bytes:
+        await app.eventually(lambda: connected)
+        await connect(app, node, partial(node.call, export, 0), app.front_end != "trio")
+        return await node.call(export, 8_000_000)
+
+    async def wait_for_rejection() -> bytes:
+        await app.eventually(lambda: any(started))
+        while not rejections:
+            try:
+                await node.call(export, 0)
+            except microos.UnavailableError as error:
+                rejections.append(error)
+        return b""
+
+    assert (await app.gather(serve, call, wait_for_rejection))[1] == bytes(8_000_000)

@@ -1,0 +1,98 @@
+"""A signal handler may raise at any line of an operation that runs in the main thread."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import count
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import microos
+from microos import blocking
+from tests.behavior.app import PATIENCE, SETTINGS
+from tests.data_paths import data_connections
+from tests.proc.processes import eventually
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("short_delays"),
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+]
+
+shop = microos.Service("shop")
+runs: Counter[int] = Counter()
+ids = count()
+
+
+@shop.rpc
+def charge(id: int) -> int:
+    runs[id] += 1
+    return id
+
+
+@pytest.fixture
+def client() -> Iterator[Any]:
+    with blocking.open(shop, settings=SETTINGS) as member:
+        member.wait_ready(PATIENCE)
+        with blocking.open(seeds=[member.address], settings=SETTINGS, client=True) as node:
+            eventually(lambda: node.discovery.instances("shop"), "the client sees the service")
+            yield node
+
+
+def interrupt_at(step: int, error: BaseException, operation: Callable[[], object]) -> bool:
+    """Raise `error` when an operation makes its nth call, and return whether it got that far."""
+    calls = count(1)
+
+    def trace(frame: FrameType, event: str, argument: object) -> None:
+        if event == "call" and "microos" in frame.f_code.co_filename and next(calls) == step:
+            raise error
+
+    was_raised = False
+    sys.setprofile(trace)
+    try:
+        operation()
+    except BaseException as caught:
+        was_raised = caught is error
+        if not was_raised:
+            raise
+    finally:
+        sys.setprofile(None)
+    assert was_raised == (next(calls) > line), f"the exception at call {line} was swallowed"
+    return was_raised
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError])
+@pytest.mark.parametrize("name", ["call", "put"])
+def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
+    client: Any, name: str, kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._cluster.data_path.calls.DIAL_INTERVAL", 0.0)
+    counts = client.kv.bucket("counts", int)
+
+    def operation() -> None:
+        id = next(ids)
+        if name == "call":
+            client.call(charge, id)
+        else:
+            counts.put("a", id)
+
+    def is_connected() -> bool:
+        before = sum(connection.reads for connection in data_connections(client))
+        operation()
+        return sum(connection.reads for connection in data_connections(client)) > before
+
+    for line in count(1, 3):
+        eventually(is_connected, "operations use a data connection")
+        if not interrupt_at(line, kind(), operation):
+            break
+
+    assert line > 30
+    assert max(runs.values(), default=1) == 1
+    assert client.call(charge, id := next(ids)) == id
+    counts.put("a", -1)
+    assert counts.get("a") == -1
+    eventually(lambda: len(data_connections(client)) <= 4, "discarded paths are disconnected")
