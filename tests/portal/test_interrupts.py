@@ -1,4 +1,4 @@
-"""A signal handler may raise at any line of an operation that runs in the main thread."""
+"""A signal handler may raise at any point of an operation that runs in the main thread."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def interrupt_at(step: int, error: BaseException, operation: Callable[[], object
             raise
     finally:
         sys.setprofile(None)
-    assert was_raised == (next(calls) > line), f"the exception at call {line} was swallowed"
+    assert was_raised == (next(calls) > step), f"the exception at call {step} was swallowed"
     return was_raised
 
 
@@ -85,12 +85,12 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
         operation()
         return sum(connection.reads for connection in data_connections(client)) > before
 
-    for line in count(1, 3):
+    for step in count(1, 3):
         eventually(is_connected, "operations use a data connection")
-        if not interrupt_at(line, kind(), operation):
+        if not interrupt_at(step, kind(), operation):
             break
 
-    assert line > 30
+    assert step > 30
     assert max(runs.values(), default=1) == 1
     assert client.call(charge, id := next(ids)) == id
     counts.put("a", -1)
