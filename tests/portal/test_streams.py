@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from math import inf
 from typing import Any
 
@@ -56,9 +56,10 @@ def crossings(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[microos.Node]:
-    """Open a server and a client whose calls use a data connection, and yield the client."""
-    async with asyncio.timeout(WAIT), aio.open(feed, settings=LOCAL) as server:
+async def connected() -> AsyncIterator[tuple[microos.Node, microos.Node, AsyncExitStack]]:
+    """Yield a client whose calls use a data connection, its server, and a stack that closes it."""
+    async with asyncio.timeout(WAIT), AsyncExitStack() as stack:
+        server = await stack.enter_async_context(aio.open(feed, settings=LOCAL))
         await server.wait_ready()
         async with aio.open(seeds=[server.address], client=True) as client:
             await client.wait_ready()
@@ -66,12 +67,12 @@ async def connected() -> AsyncIterator[microos.Node]:
             assert loop is not None
             while loop.calls._peer_for(server._kernel.node_id, "feed.echo") is None:
                 assert [n async for n in client.call(echo, numbers(3))] == [0, 1, 2]
-            yield client
+            yield client, server, stack
 
 
 def test_an_asyncio_stream_bypasses_both_nodes_threads(crossings: list[object]) -> None:
     async def main() -> None:
-        async with connected() as client:
+        async with connected() as (client, _, _):
             crossings.clear()
             assert [n async for n in client.call(echo, numbers(MANY))] == list(range(MANY))
             assert not crossings
@@ -79,11 +80,32 @@ def test_an_asyncio_stream_bypasses_both_nodes_threads(crossings: list[object]) 
     asyncio.run(main())
 
 
+def test_a_stream_on_a_data_connection_finishes_while_its_server_drains() -> None:
+    async def main() -> None:
+        async with (
+            connected() as (client, node, server),
+            client.call(echo, numbers(MANY)) as stream,
+        ):
+            calls = node._kernel.calls
+            assert await anext(stream) == 0
+
+            async def read_rest() -> list[int]:
+                while not calls.handlers.draining:  # noqa: ASYNC110
+                    await asyncio.sleep(0)
+                return [n async for n in stream]
+
+            rest = asyncio.ensure_future(read_rest())
+            await server.aclose()
+            assert await rest == list(range(1, MANY))
+
+    asyncio.run(main())
+
+
 def test_a_relayed_stream_crosses_threads_in_batches(crossings: list[object]) -> None:
     async def main() -> None:
         async with aio.open(threaded, settings=LOCAL) as node:
-            received = [n async for n in node.call(echo_in_thread, numbers(MANY))]  # type: ignore[arg-type]
-            assert received == list(range(MANY))
+            stub = microos.remote("threaded.echo_in_thread", yields=int)
+            assert [n async for n in node.call(stub, numbers(MANY))] == list(range(MANY))
 
     asyncio.run(main())
     assert len(crossings) < MANY / 10
@@ -110,7 +132,8 @@ def test_a_threads_item_is_sent_while_its_producer_blocks(crossings: list[object
 
 def test_a_producer_that_never_awaits_shares_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "TIME_SLICE", 0.0)
-    busy, produced = microos.Service("busy"), []
+    busy = microos.Service("busy")
+    produced: list[None] = []
 
     @busy.rpc
     async def count() -> AsyncIterator[int]:

@@ -34,15 +34,11 @@ class CallStreams:
     _pump: Callable[[CallPeer], None]
 
     async def attempt(
-        self,
-        endpoint: str,
-        streams: CallerStreams,
-        post: Callable[..., Callable[[], None]],
+        self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
     ) -> ResponseFrame:
         """Perform one attempt of a streaming call, transferring items while it is in flight.
 
-        Args:
-            post: `CallDriver.post`, with every argument bound except `done` and `on_start`.
+        All arguments after `streams` are passed to `CallDriver.post`.
         """
         waiter: OutcomeWaiter = self._scheduler.waiter()
         disconnect: Callable[[], None] = do_nothing
@@ -86,7 +82,7 @@ class CallStreams:
                 waiter.settle(outcome)
 
         try:
-            cancel = post(done=done, on_start=on_start)
+            cancel = self._post(node_id, endpoint, *call, done, on_start=on_start, **options)
             return await waiter.wait(cancel)
         finally:
             disconnect()

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Any
 
 import trio
 
@@ -100,6 +99,7 @@ class CallDriver:
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
         self._streams = CallStreams(scheduler, self.post, self._pump)
+        self._attempt_streaming: Callable[..., Awaitable[ResponseFrame]] = self._streams.attempt
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
         self.handlers = HandlerSupervisor(
             scheduler, self._streams, self._pump_soon, on_error, nobody
@@ -292,12 +292,6 @@ class CallDriver:
             fail_if_peer_dead=fail_if_peer_dead,
         )
         return waiter.wait(cancel)
-
-    def _attempt_streaming(
-        self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
-    ) -> Awaitable[ResponseFrame]:
-        post = partial(self.post, node_id, endpoint, *call, **options)
-        return self._streams.attempt(endpoint, streams, post)
 
     # Link events.
 

@@ -74,6 +74,7 @@ class PathCallDriver(CallDriver):
             scheduler=scheduler, send=lambda *_: 0, on_error=on_error, name_of=node.name_of
         )
         self._alarm: TimerAlarm = TimerAlarm(scheduler, lambda: self._next, self._wake)
+        self._attempt_streaming = self._stream_or_relay
         self._node = node
         self._links = links
         self._spawn = spawn
@@ -128,12 +129,12 @@ class PathCallDriver(CallDriver):
         scheduler.call_in_node(start)
         return cancel
 
-    async def _attempt_streaming(
+    async def _stream_or_relay(
         self, streams: CallerStreams, node_id: NodeId, endpoint: str, *call: Any, **options: Any
     ) -> ResponseFrame:
         peer = self._peer_for(node_id, endpoint)
         if peer is not None:
-            return await super()._attempt_streaming(
+            return await self._streams.attempt(
                 streams, node_id, endpoint, *call, peer=peer, **options
             )
         if self._is_closed:
