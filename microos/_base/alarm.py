@@ -64,11 +64,14 @@ class TimerAlarm(Alarm):
         self._cancel: Callable[[], None] = do_nothing
 
     def moved(self) -> None:
-        deadline = self._deadline()
-        if deadline < self._armed:
+        self.check_by(self._deadline())
+
+    def check_by(self, at: float) -> None:
+        """Re-check the deadline no later than `at`. This is cheaper than calling `moved` often."""
+        if at < self._armed:
             self._cancel()
-            self._armed = deadline
-            self._cancel = self._clock.call_at(deadline, self._ring)
+            self._armed = at
+            self._cancel = self._clock.call_at(at, self._ring)
 
     def stop(self) -> None:
         """Cancel the timer permanently."""

@@ -129,7 +129,7 @@ class DataConnection:
         transport = self.transport
         if transport is not None:
             self.awaits_response = True
-            transport.write(b"".join(wire.pack_frames(Channel.RPC, bodies)))
+            transport.write(b"".join(wire.pack_frames(_RPC, bodies)))
             if transport.is_backlogged and transport.backlog > limits.LINK_BULK_BYTES:
                 self.close()  # Only a peer that ignores flow control can cause such a backlog.
 
@@ -140,10 +140,11 @@ class DataConnection:
         self.reads += 1
         self.awaits_response = False
         try:
-            frames = self._reader.feed(data)
-            bodies = [body for channel, body in frames if channel is _RPC]
-            if len(bodies) < len(frames):
-                raise RemoteProtocolError("a data connection only carries the RPC channel")
+            bodies = []
+            for channel, body in self._reader.feed(data):
+                if channel is not _RPC:
+                    raise RemoteProtocolError("a data connection only carries the RPC channel")
+                bodies.append(body)
             if bodies:
                 self.on_frames(bodies)
         except RemoteProtocolError:
@@ -167,7 +168,7 @@ class DataConnection:
     connection_lost = close
 
 
-_RPC = Channel.RPC
+_RPC = Channel.RPC  # Looking up an enum member costs as much as the rest of the loop.
 
 
 class LinkTable(Protocol):

@@ -22,6 +22,9 @@ from microos.kv._coordinator import CLUSTER_REPLACED, StoreCoordinator, stopped_
 from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
 from microos.ring.ring import ReplicaOwner, Ring
 
+TIMER_SLACK = 0.01
+"""Seconds by which a timer that has just been set may fire late."""
+
 WRITER_BYTES = 8
 """The size of the writer ID, which is the end of a node ID (`ring/entry.py`)."""
 
@@ -89,11 +92,13 @@ class PathStore(StoreCoordinator):
         return self._core
 
     def _after_effects(self, core: StoreCore) -> None:
-        self._alarm.moved()
+        # Computing the core's deadline after every response would take a tenth of a read's time.
+        self._alarm.check_by(core.now + TIMER_SLACK)
 
     def _deadline(self) -> float:
         # Without replicas, the core's periodic timers have nothing to do.
-        return self._core.deadline if self._core is not None and self._core.in_flight else inf
+        deadline = inf if self._core is None else self._core.deadline
+        return deadline if self._core is not None and self._core.in_flight else inf
 
     def _wake(self) -> None:
         assert self._core is not None
