@@ -25,6 +25,10 @@ def connections(cluster: Cluster, number: int) -> list[Any]:
     return list(cluster[number]._kernel.transport.links.data._open)
 
 
+async def sleep_tenths(id: int) -> None:
+    await trio.sleep(id / 10)
+
+
 def run(scenario: Callable[[Cluster, Work], Awaitable[None]], **options: Any) -> None:
     """Run a scenario once the caller has a data connection to the server."""
     work = Work(SERVER)
@@ -109,9 +113,9 @@ def test_new_calls_avoid_a_data_connection_that_a_middlebox_blackholes() -> None
 
 def test_a_slow_call_outlives_its_retired_connection_and_idle_connections_close() -> None:
     async def scenario(cluster: Cluster, work: Work) -> None:
-        work.behavior[SERVER] = lambda id: trio.sleep(40.0 * (id == 1))
+        work.behavior[SERVER] = sleep_tenths
         [first] = connections(cluster, CALLER)
-        assert await cluster[CALLER].call(ONCE, 1, timeout=60.0) == (SERVER, 1)
+        assert await cluster[CALLER].call(ONCE, 400, timeout=60.0) == (SERVER, 400)
         assert first.is_closed
 
         await cluster[CALLER].call(ONCE, 2)
@@ -126,7 +130,7 @@ def test_a_slow_call_outlives_its_retired_connection_and_idle_connections_close(
 @pytest.mark.seeds(2)
 def test_a_stopping_node_responds_to_every_call_on_its_data_connections(seed: int) -> None:
     async def scenario(cluster: Cluster, work: Work) -> None:
-        work.behavior[SERVER] = lambda id: trio.sleep(id / 10)
+        work.behavior[SERVER] = sleep_tenths
         results = []
 
         async def call(id: int) -> None:

@@ -62,7 +62,7 @@ PRINTED = {
     "rpc_calls": ["postponed o-1", "charging o-2", "rejected o-3", "o-2: 19.95"],
     "streams": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],
     "sync": ["a writes with token", "b writes with token", "b does not wait: ", "a leads: True"],
-    "trace": ["span checkout", "handler orders.place", "handler stock.take", "store update stock"],
+    "trace": ["span checkout", "handler orders.place", "handler stock.take", "store incr stock"],
     "log": [
         "info checkout started {'order': 'o-1'}",
         "info item taken",

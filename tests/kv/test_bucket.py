@@ -105,7 +105,9 @@ class Local:
         return results
 
     def in_caller(self, method: Callable[..., Any], *arguments: Any, weak: bool = False) -> Any:
-        return getattr(self, method.__name__)(*arguments)
+        if method.__qualname__.startswith("StoreCoordinator."):
+            return getattr(self, method.__name__)(*arguments)
+        return method(self, *arguments)
 
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))

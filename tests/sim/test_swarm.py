@@ -21,6 +21,8 @@ FIXED = {
     "weight": "covered by the placement tests",
     "zone": "drawn by `draw`, for all nodes together",
     "memory": "covered by the tests of a full store",
+    "near_cache_memory": "covered by the near cache's eviction tests",
+    "near_cache_staleness": "set by the near cache's workload",
     "durable_quota": "covered by the tests of a full durable bucket",
     "require_data_dir": "only checks the deployment when a durable bucket is written",
     "observer": "set for workers that share a directory, which have their own scenario",

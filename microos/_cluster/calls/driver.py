@@ -4,7 +4,8 @@
        ▲                    │ response or failure                         │ inline: immediately
        └────── done ◀───────┘                                             └ otherwise: worker task
 
-There is one connection per remote process, regardless of which links carry its frames. Local calls
+There is one connection per remote process, regardless of which links carry its frames, and one for
+each data connection (`_cluster/data_path/` runs this driver outside the node's thread). Local calls
 also pass through a pair of connections, so they behave like remote calls: deadlines apply, calls
 can be rejected, and bodies are copied. However, their frames never reach the network.
 

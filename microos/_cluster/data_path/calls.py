@@ -75,6 +75,7 @@ class PathCallDriver(CallDriver):
         )
         self._alarm: TimerAlarm = TimerAlarm(scheduler, lambda: self._next, self._wake)
         self._attempt_streaming = self._stream_or_relay
+        self._arriving = node._arriving  # The limit applies to the whole node.
         self._node = node
         self._links = links
         self._spawn = spawn
