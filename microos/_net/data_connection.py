@@ -22,11 +22,13 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Protocol, cast
 
+import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
+from microos._base.codec import encode
 from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
@@ -45,6 +47,7 @@ from microos._net.tls_stream import TlsSessionFactory
 from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
+from microos.rpc.messages import ClockRequest
 
 DIAL_TIMEOUT = 5.0
 """Seconds allowed for a dial. No call waits for it."""
@@ -55,11 +58,14 @@ LOOP_ENDPOINTS_MAX = 200
 CHECK_INTERVAL = 5.0
 """Seconds between checks for stalled, unresponsive and idle connections."""
 
-UNRESPONSIVE_AFTER = 10.0
-"""Seconds without a response after which new calls avoid a connection.
+PINGS_MAX = 2
+"""The number of unanswered pings after which new calls avoid a connection.
 
-A middlebox may be blackholing it. The calls in flight aren't affected, since they may just be slow.
+A middlebox may be blackholing it. Its calls aren't failed, because the peer may just be busy.
 """
+
+PING = encode(ClockRequest(0))
+"""Any `RpcConnection` responds to this. Pings also keep a NAT mapping alive during a long call."""
 
 IDLE_AFTER = 180.0
 """Seconds after which an unused connection is closed, before a NAT gateway silently drops it."""
@@ -107,6 +113,7 @@ class DataConnection:
         self.transport: StreamTransport | None = None
         self.on_frames: Callable[[list[bytes]], None] = do_nothing
         """Raising `RemoteProtocolError` from this callback closes the connection."""
+        self.has_calls: Callable[[], bool] = bool
         self.drained: Callable[[], None] = do_nothing
         self.on_lost: Callable[[], None] = do_nothing
         self._reader = connection.reader
@@ -171,6 +178,14 @@ class DataConnection:
 _RPC = Channel.RPC  # Looking up an enum member costs as much as the rest of the loop.
 
 
+class ReadActivity(msgspec.Struct):
+    """When a connection's number of reads last changed, and how often it was pinged since."""
+
+    reads: int
+    read_at: float
+    pings: int = 0
+
+
 class LinkTable(Protocol):
     """The part of `LinkManager` that data connections share."""
 
@@ -196,8 +211,7 @@ class DataConnections:
         """Serves inbound connections in the node's thread. If None, they are rejected."""
         self.loop_server: DataConnectionUser | None = None
         """Serves the inbound connections that are opened for one of its `loop_endpoints`."""
-        self._open: dict[DataConnection, tuple[int, float]] = {}
-        """For each connection, its number of reads and the time at which that last changed."""
+        self._open: dict[DataConnection, ReadActivity] = {}
         self._is_check_scheduled = False
 
     def __len__(self) -> int:
@@ -272,7 +286,7 @@ class DataConnections:
         connection = DataConnection(
             handshake, hello, scheduler, inbound=inbound, on_closed=self._remove
         )
-        self._open[connection] = (0, self._clock.now())
+        self._open[connection] = ReadActivity(0, self._clock.now())
         self._links.counters["links.data_accepted" if inbound else "links.data_dialed"] += 1
         self._schedule_check()
         return connection
@@ -319,13 +333,19 @@ class DataConnections:
 
     def _check(self) -> None:
         now = self._clock.now()
-        for connection, (reads, read_at) in list(self._open.items()):
-            patience = UNRESPONSIVE_AFTER if connection.awaits_response else IDLE_AFTER
-            if connection.reads != reads:
-                self._open[connection] = (connection.reads, now)
+        for connection, activity in list(self._open.items()):
+            if connection.reads != activity.reads:
+                self._open[connection] = ReadActivity(connection.reads, now)
             elif connection.stream.is_stalled():
                 self._close(connection)
-            elif now >= read_at + patience and not (connection.inbound or connection.is_retired):
+            elif connection.inbound:
+                pass  # Only the dialer can stop using a connection without failing a call.
+            elif connection.awaits_response or connection.has_calls():
+                if activity.pings == PINGS_MAX:
+                    self._retire(connection)
+                activity.pings += 1
+                connection.scheduler.call_threadsafe(partial(connection.send, [PING]))
+            elif now >= activity.read_at + IDLE_AFTER:
                 self._retire(connection)
         self._is_check_scheduled = False
         self._schedule_check()

@@ -18,7 +18,7 @@ Raft log, and `ServerBucket` on an external server such as Redis.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from math import inf
@@ -674,8 +674,7 @@ class Bucket(Handle, Generic[T]):
             return False
         return True
 
-    @in_caller
-    async def _put(
+    def _put(
         self,
         key: str | bytes,
         value: bytes | None,
@@ -684,7 +683,7 @@ class Bucket(Handle, Generic[T]):
         version: Version | int | None,
         consistency: ConsistencyLevel | None,
         timeout: float | None,
-    ) -> Version:
+    ) -> Awaitable[Version]:
         data = _encode_key(key)
         consistency_one, wait = (
             self._is_consistency_one(consistency),
@@ -698,7 +697,7 @@ class Bucket(Handle, Generic[T]):
                 "consistency='one' cannot be combined with if_absent or if_version, because "
                 "conditional writes require a quorum; omit the consistency argument"
             )
-        return await in_node(
+        return in_node(
             self._write(
                 data,
                 value,

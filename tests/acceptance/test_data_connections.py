@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, UNRESPONSIVE_AFTER
+from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, PINGS_MAX
 from microos.errors import UncertainError
 from microos.settings import Settings
 from tests.acceptance.work import ONCE, Work, hang
@@ -100,7 +100,7 @@ def test_new_calls_avoid_a_data_connection_that_a_middlebox_blackholes() -> None
     async def scenario(cluster: Cluster, work: Work) -> None:
         [blackholed] = connections(cluster, CALLER)
         blackholed.stream.send_nowait = len
-        end = cluster.now + UNRESPONSIVE_AFTER + 3 * CHECK_INTERVAL
+        end = cluster.now + (PINGS_MAX + 4) * CHECK_INTERVAL
         while cluster.now < end:
             with suppress(UncertainError):
                 await cluster[CALLER].call(ONCE, 1, timeout=1.0)
@@ -111,12 +111,13 @@ def test_new_calls_avoid_a_data_connection_that_a_middlebox_blackholes() -> None
     run(scenario)
 
 
-def test_a_slow_call_outlives_its_retired_connection_and_idle_connections_close() -> None:
+def test_a_connection_is_kept_alive_during_a_slow_call_and_closes_when_idle() -> None:
     async def scenario(cluster: Cluster, work: Work) -> None:
         work.behavior[SERVER] = sleep_tenths
         [first] = connections(cluster, CALLER)
         assert await cluster[CALLER].call(ONCE, 400, timeout=60.0) == (SERVER, 400)
-        assert first.is_closed
+        assert not first.is_retired
+        assert first.reads >= 4
 
         await cluster[CALLER].call(ONCE, 2)
         await cluster.sleep(IDLE_AFTER / 2)

@@ -323,7 +323,7 @@ class CallDriver:
             self._end(peer)
 
         data.on_frames, data.drained = partial(self._receive, peer), partial(self._pump, peer)
-        data.on_lost = on_lost
+        data.on_lost, data.has_calls = on_lost, lambda: bool(peer.waiting)
         data.start()
         return peer
 
