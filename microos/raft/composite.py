@@ -73,7 +73,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
     def is_private(self) -> bool:
         """Whether the events show that only the submitter is waiting for this entry."""
         for _, event in self.events:
-            if not isinstance(event, SessionEvent) or event.session != self.session:
+            if not (isinstance(event, SessionEvent) and event.concerns_only(self.session)):
                 return False
         return bool(self.events)
 

@@ -41,14 +41,18 @@ def rejected(error: str, reason: str, message: str) -> bytes:
 
 
 class SessionEvent:
-    """A mixin for events that only the node that owns `session` is waiting for.
+    """A mixin for events that, as a rule, only the node that owns `session` is waiting for.
 
-    If the same session submitted the command, other nodes may apply it a few milliseconds later.
+    If the same session submitted the command, other nodes may apply it later, as part of a batch.
     """
 
     __slots__ = ()
 
     session: SessionId
+
+    def concerns_only(self, session: int) -> bool:
+        """Return whether no node other than the owner of `session` can be waiting for the event."""
+        return session == self.session
 
 
 class CommandOutcome(msgspec.Struct, frozen=True):

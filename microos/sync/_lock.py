@@ -54,6 +54,7 @@ from microos.raft.composite import MachineRestored
 from microos.settings import SyncSettings
 from microos.sync._machine import LockMachine
 from microos.sync._messages import (
+    LEADERS,
     AcquireLock,
     CancelAcquire,
     LockAcquired,
@@ -64,9 +65,6 @@ from microos.sync._messages import (
     LockOwner,
     ReleaseLock,
 )
-
-LEADERS = "microos.leader"
-"""The lock namespace that is used for leader elections."""
 
 RELEASE_TIMEOUT = 5.0
 """Seconds that `Lock.__aexit__` waits for the release to be committed.

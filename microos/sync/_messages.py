@@ -14,6 +14,9 @@ from microos._base import limits
 from microos._base.types import FencingToken, SessionId
 from microos.raft.machine import SessionEvent
 
+LEADERS = "microos.leader"
+"""The lock namespace that is used for leader elections."""
+
 # Commands.
 
 
@@ -94,6 +97,9 @@ class _LockEvent(msgspec.Struct, SessionEvent, frozen=True):
     session: SessionId
     owner: int
     token: FencingToken
+
+    def concerns_only(self, session: int) -> bool:
+        return session == self.session and self.namespace != LEADERS  # Any node may be watching.
 
 
 class LockGranted(_LockEvent, frozen=True):

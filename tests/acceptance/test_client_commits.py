@@ -1,4 +1,4 @@
-"""The shortcuts that a client's commands take: piggybacked entries and moving to the leader."""
+"""The shortcuts that a client's commands take: piggybacking, batching and moving to the leader."""
 
 from __future__ import annotations
 
@@ -125,3 +125,90 @@ def test_a_commit_is_announced_late_only_to_members_that_are_not_waiting(
             assert trio.current_time() < granted[-1] + 0.03
 
     run_cluster(scenario, 3, seed=seed)
+
+
+async def lock_and_unlock(node: microos.Node) -> None:
+    async with node.sync.lock("busy"):
+        pass
+
+
+def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        idle, _ = await following(cluster, 3)
+        busy, _ = await following(cluster, 4)
+        await lock_and_unlock(busy)
+        await cluster.sleep(0.5)
+        group, batches = idle._kernel.log.group, []
+        assert isinstance(group, observer.ClientGroup)
+        normal = group._apply_entries
+
+        def counted(entries: Any) -> None:
+            batches.append(len(entries))
+            normal(entries)
+
+        monkeypatch.setattr(group, "_apply_entries", counted)
+        started = trio.current_time()
+
+        for _ in range(50):
+            await lock_and_unlock(busy)
+        async with busy.sync.lock("last"):
+            await cluster.sleep(streamer.BATCH_INTERVAL + 0.03)
+
+            assert idle.sync.owner("last") is not None
+            assert sum(batches) == 101
+            assert batches[0] == 1  # The first entry after a quiet period isn't held back.
+            assert len(batches) <= 1 + (trio.current_time() - started) / streamer.BATCH_INTERVAL
+            assert len(batches) < 20
+
+    run_cluster(scenario, 5, seed=1, first=3)
+
+
+@pytest.mark.seeds(1)
+def test_batching_delays_nothing_that_a_client_is_waiting_for(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streamer, "BATCH_INTERVAL", 60.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client, source = await following(cluster, 3)
+        other = cluster[source]
+        for node in (client, other):  # Open the sessions.
+            await lock_and_unlock(node)
+            await node.config.set("count", 0)
+
+        async with other.sync.lock("ledger"):
+            await cluster.sleep(0.03)
+            assert client.sync.owner("ledger") is None
+            await client._kernel.log.barrier(timeout=0.05)
+            assert client.sync.owner("ledger") is not None
+
+        await other.config.set("count", 1)
+        await cluster.sleep(0.03)
+        assert client.config.get("count") == 1
+
+        async with other.sync.leader("scheduler"):
+            await cluster.sleep(0.03)
+            assert client.sync.leader_of("scheduler") is not None
+
+        async def hold(name: str) -> None:
+            async with client.sync.lock(name):
+                pass
+
+        with trio.fail_after(0.2):  # A handover.
+            async with trio.open_nursery() as nursery, other.sync.lock("ledger"):
+                nursery.start_soon(hold, "ledger")
+                await cluster.sleep(0.05)
+
+        with trio.fail_after(0.2):  # Concurrent commands, whose responses carry no entries.
+            async with trio.open_nursery() as nursery:
+                for name in "abc":
+                    nursery.start_soon(hold, name)
+
+        monkeypatch.setattr(streamer, "FEED_BYTES", 1)
+        await lock_and_unlock(other)
+        with trio.fail_after(0.2):  # A backlog that doesn't fit into the response.
+            await hold("ledger")
+
+    run_cluster(scenario, 4, seed=seed, first=3)

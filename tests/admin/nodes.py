@@ -60,8 +60,7 @@ from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
 from microos.router._statistics import EndpointStatistics, RouterStatistics
-from microos.sync._lock import LEADERS
-from microos.sync._messages import LockOwner
+from microos.sync._messages import LEADERS, LockOwner
 
 
 class FakeDiscovery:

@@ -11,7 +11,7 @@ import pytest
 
 from microos._cli import completion
 from microos._cli.completion import Complete
-from microos.sync._lock import LEADERS
+from microos.sync._messages import LEADERS
 
 
 def suggestions(monkeypatch: pytest.MonkeyPatch, complete: Complete, response: Any) -> list[str]:

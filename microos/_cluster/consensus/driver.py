@@ -145,6 +145,9 @@ class RaftDriver:
         """Whether the current task will run the next turn, making a wakeup unnecessary."""
         self._idle_workers = trio.lowlevel.ParkingLot()
         self._progress = trio.Event()
+        self._public_progress = trio.Event()
+        self.last_public = machines.applied
+        """The last applied index that a node other than its submitter may be waiting for."""
         self._nursery: trio.Nursery
 
     # Input.
@@ -214,6 +217,10 @@ class RaftDriver:
     async def wait_progress(self) -> None:
         """Wait until more entries or a snapshot have been applied, or the leader has changed."""
         await self._progress.wait()
+
+    async def wait_public_progress(self) -> None:
+        """Like `wait_progress`, but ignore entries that only their submitters are waiting for."""
+        await self._public_progress.wait()
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         capacity = self.requests.capacity
@@ -391,7 +398,7 @@ class RaftDriver:
                 self._check_cluster_version()
                 return False
         self.inbox.deliver(EntriesApplied(entries[-1].index))
-        self._report_progress()
+        self._report_progress(is_private)
         self.storage.snapshot_if_due()
         return is_private
 
@@ -406,9 +413,13 @@ class RaftDriver:
                 )
             )
 
-    def _report_progress(self) -> None:
+    def _report_progress(self, is_private: bool = False) -> None:
         self._progress.set()
         self._progress = trio.Event()
+        if not is_private:
+            self.last_public = self._machines.applied
+            self._public_progress.set()
+            self._public_progress = trio.Event()
 
     # Storage.
 

@@ -6,6 +6,11 @@ Followers also submit their commands and read barriers through this module.
 A follower that submits one command at a time receives the new entries with each response, which
 saves a stream message and its acknowledgement. The stream skips those entries once the next command
 acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
+
+Entries that only their submitter is waiting for, such as those of an uncontended lock, are batched
+so that their cost doesn't grow with the number of followers. After each message, a stream holds
+them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
+read barrier from the stream's follower.
 """
 
 from __future__ import annotations
@@ -64,6 +69,9 @@ behind would need a full snapshot.
 FEED_BYTES = 256 * limits.KIB
 """The size limit for the entries in one message. A single larger entry is sent by itself."""
 
+BATCH_INTERVAL = 0.1
+"""The minimum seconds between a stream's messages, unless its follower may be waiting for one."""
+
 RESEND_AFTER = 0.05
 """Seconds before the stream repeats piggybacked entries, in case their call was cancelled."""
 
@@ -82,6 +90,9 @@ class _StreamProgress(msgspec.Struct):
     """The last index that was sent with the response to a command."""
     is_committing: bool = False
     """Whether a command is in flight whose response can carry entries."""
+    wanted: Index = Index(0)
+    """The last index that must be sent without waiting for the next batch."""
+    batch_delay: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
 
 
 class _SharedSnapshot:
@@ -130,7 +141,7 @@ class StateStreamer:
         stream = self._progress.get(call.caller) if request.applied else None
         if stream is None:
             result = await group.submit_for_another(request.command, call)
-            return encode(CommitResponse(self._last_client_entry(group), result))
+            return encode(CommitResponse(self._flush(group, call.caller), result))
         stream.position = max(stream.position, min(request.applied, stream.piggybacked))
         stream.is_committing = True
         try:
@@ -144,6 +155,8 @@ class StateStreamer:
         if max(stream.position, first - 1) <= request.applied < index:
             entries = self._entries_after(group, request.applied)
             stream.piggybacked = entries[-1].index
+        if not entries or entries[-1].index < index:
+            self._flush(group, call.caller)
         return encode(CommitResponse(index, result, entries))
 
     async def _vacancy(self, call: IncomingCall) -> bytes:
@@ -152,7 +165,16 @@ class StateStreamer:
     async def _barrier(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         await group.barrier(call.deadline)
-        return encode(self._last_client_entry(group))
+        return encode(self._flush(group, call.caller))
+
+    def _flush(self, group: MemberGroup, follower: NodeId) -> Index:
+        """Send a follower's pending batch now, and return the index that it must wait for."""
+        index = self._last_client_entry(group)
+        stream = self._progress.get(follower)
+        if stream is not None and stream.position < index:
+            stream.wanted = max(stream.wanted, index)
+            stream.batch_delay.cancel()
+        return index
 
     async def _probe(self, call: IncomingCall) -> bytes:
         # Time out before the client does, so that the client receives a descriptive error.
@@ -196,6 +218,7 @@ class StateStreamer:
             try:
                 while True:
                     leader = await self._wait_leader(group)
+                    stream.wanted = group.machines.applied  # A batch can span several messages.
                     for message, after in self._next(group, stream.position, leader):
                         await results.send(encode(message))
                         stream.position = after
@@ -207,6 +230,10 @@ class StateStreamer:
 
     async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
         """Wait until the stream's next message is due."""
+        awaited = max(stream.wanted, group.consensus.last_public)
+        if awaited <= stream.position and leader == group.leader:
+            with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
+                await group.consensus.wait_public_progress()
         position = stream.position
         while (position, leader) == (group.machines.applied, group.leader):
             await group.consensus.wait_progress()
