@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -161,6 +162,13 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
             assert len(batches) <= 1 + (trio.current_time() - started) / streamer.BATCH_INTERVAL
             assert len(batches) < 20
 
+        monkeypatch.setattr(streamer, "FEED_BYTES", 1)  # Only a batch's first message is delayed.
+        for _ in range(5):
+            await lock_and_unlock(busy)
+        async with busy.sync.lock("split"):
+            await cluster.sleep(streamer.BATCH_INTERVAL + 0.03)
+            assert idle.sync.owner("split") is not None
+
     run_cluster(scenario, 5, seed=1, first=3)
 
 
@@ -201,14 +209,16 @@ def test_batching_delays_nothing_that_a_client_is_waiting_for(
                 nursery.start_soon(hold, "ledger")
                 await cluster.sleep(0.05)
 
-        with trio.fail_after(0.2):  # Concurrent commands, whose responses carry no entries.
+        cluster.set_fault_profile(latency=0.01)
+        with trio.fail_after(0.5):  # The response to an overlapping command carries no entries.
             async with trio.open_nursery() as nursery:
-                for name in "abc":
-                    nursery.start_soon(hold, name)
+                nursery.start_soon(partial(client._kernel.log.barrier, timeout=1.0))
+                await cluster.sleep(0.015)
+                await hold("ledger")
 
         monkeypatch.setattr(streamer, "FEED_BYTES", 1)
         await lock_and_unlock(other)
-        with trio.fail_after(0.2):  # A backlog that doesn't fit into the response.
+        with trio.fail_after(0.5):  # A backlog that doesn't fit into the response.
             await hold("ledger")
 
     run_cluster(scenario, 4, seed=seed, first=3)
