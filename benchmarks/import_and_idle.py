@@ -14,7 +14,8 @@
 | `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
 
 The baseline is a process that has imported trio and, except for threads, asyncio. A client loads
-the store and several other features on first use, so `detail` also gives the totals after one read.
+the store and several other features on first use, so `detail` also gives the totals after one call
+and after a subsequent read.
 
 These claims have no peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
@@ -81,11 +82,13 @@ import {module}
     {async_}with {module}.open(client=True, settings=settings) as node:
         {await_}node.wait_ready(10)
         report()
+        {await_}node.call(microos.remote("microos.health", returns=str))
+        report()
         {await_}node.kv.bucket("carts").get("ann")
         report()
 {run}(main())
 """
-"""A script that connects a client to running daemons, and then reads one key."""
+"""A script that connects a client to running daemons, makes one call, and reads one key."""
 
 CLIENTS = {
     "asyncio": CONNECTING.format(
@@ -143,11 +146,13 @@ def measure_clients() -> list[Measurement]:
     ):
         seeds = [str(node.address) for node in nodes.form(3)]
         for name, script in CLIENTS.items():
-            ms, mb, read_ms, read_mb = map(min, _run_repeatedly(script, nodes.cluster, *seeds))
-            found += [
-                Measurement(f"client.{name}_ms", ms, 100.0, "ms", f"{read_ms:.1f} after a read"),
-                Measurement(f"client.{name}_mb", mb, 10.0, "MB", f"{read_mb:.1f} after a read"),
-            ]
+            best = [min(each) for each in _run_repeatedly(script, nodes.cluster, *seeds)]
+            for unit, budget, values in (("ms", 100.0, best[::2]), ("MB", 10.0, best[1::2])):
+                ready, call, read = values
+                detail = f"{call:.1f} after a call, {read:.1f} after a read"
+                found.append(
+                    Measurement(f"client.{name}_{unit.lower()}", ready, budget, unit, detail)
+                )
     return found
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -65,10 +66,7 @@ def handles() -> list[type]:
 def stub() -> str:
     """Return the text of microos/blocking.pyi."""
     names = [each.__name__ for each in handles()]
-    modules = {
-        name: ast.parse((ROOT / f"{name.replace('.', '/')}.py").read_text())
-        for name in (*(each.__module__ for each in handles()), OPEN)
-    }
+    modules = {name: _parse(name) for name in (*(each.__module__ for each in handles()), OPEN)}
     classes = {
         name: "\n\n".join(
             ast.unparse(_class(node))
@@ -91,6 +89,12 @@ def stub() -> str:
     rest = "\n\n".join([LAZY, *signatures])
     imports = _imports(modules, {**classes, OPEN: rest}, names)
     return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
+
+
+def _parse(module: str) -> ast.Module:
+    """Parse a module, shortening annotations such as `microos.kv.Kv` to the stub's own classes."""
+    source = (ROOT / f"{module.replace('.', '/')}.py").read_text()
+    return ast.parse(re.sub(r"(: |-> )microos\.\w+\.(?=[A-Z])", r"\1", source))
 
 
 def _class(node: ast.ClassDef) -> ast.ClassDef:

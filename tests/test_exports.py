@@ -26,7 +26,6 @@ import pytest
 import microos
 from microos._base.handle import Handle
 from microos.blocking import LazyNode
-from microos.event._transient import MessageBus
 from microos.router import SelectedInstance
 from microos.service import Remote, RemoteStream
 from microos.testing import Cluster
@@ -203,14 +202,10 @@ def types_in(hint: object) -> Iterator[object]:
 
 def test_public_signatures_mention_only_public_types() -> None:
     public = list(exports().values())
-    # `Node` imports the classes of its deferred features for type checkers only.
-    by_name = {kind.__name__: kind for kind in (*classes(), MessageBus)}
     private = {
         f"{where}: {kind}"
         for where, value in signatures()
-        for name, hint in typing.get_type_hints(
-            value, localns=by_name if where.startswith("Node") else None
-        ).items()
+        for name, hint in typing.get_type_hints(value).items()
         if not name.startswith("_")
         for kind in types_in(hint)
         if kind not in public

@@ -286,8 +286,10 @@ class SystemNetwork:
             return SystemListener(sock)
 
     async def resolve(self, host: str, port: int) -> Sequence[Address]:
+        # Passing a string would load the IDNA codec, even for an IP address.
+        name = host.encode() if host.isascii() else host
         try:
-            found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
         except UnicodeError as error:
             raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
         return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))

@@ -18,6 +18,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast, overload
 
 import trio
 
+import microos.auth
+import microos.event
+import microos.kv
+import microos.sync
 from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
@@ -61,11 +65,12 @@ from microos.sync._machine import LockMachine
 from microos.trace._traces import Traces
 
 if TYPE_CHECKING:
+    import microos.db
     from microos.auth._auth import Auth
     from microos.db._databases import Databases
     from microos.event._events import Events
     from microos.event._log import EventLog
-    from microos.event._transient import MessageBus, MessageReader
+    from microos.event._transient import MessageBus
     from microos.kv._kv import Kv
     from microos.sync._lock import Sync
 
@@ -158,17 +163,17 @@ class Node(Handle):
     """Load balancing, retries and circuit breakers for outgoing calls."""
     routes: Routes
     """Traffic splits between the versions of a service."""
-    auth: Auth = deferred(_load_auth)
+    auth: microos.auth.Auth = deferred(_load_auth)
     """Authentication and authorization."""
     config: Config
     """Dynamic configuration, replicated to every node."""
-    event: Events = deferred(_load_event)
+    event: microos.event.Events = deferred(_load_event)
     """Durable events."""
-    kv: Kv = deferred(_load_kv)
+    kv: microos.kv.Kv = deferred(_load_kv)
     """The replicated key-value store."""
-    db: Databases = deferred(_load_db)
+    db: microos.db.Databases = deferred(_load_db)
     """Typed tables in external databases."""
-    sync: Sync = deferred(_load_sync)
+    sync: microos.sync.Sync = deferred(_load_sync)
     """Distributed locks and leader election."""
     metrics: Metrics
     """Metrics for this node and for the cluster."""
@@ -180,7 +185,7 @@ class Node(Handle):
     """Recent call statistics from all nodes."""
     monitor: Monitor
     """Health checks for services and nodes."""
-    _messages: MessageBus = deferred(_load_messages)
+    _messages = deferred(_load_messages)
 
     def __init__(
         self,
@@ -524,13 +529,17 @@ class Node(Handle):
         return await in_node(self._messages.publish(topic, data))
 
     @overload
-    def subscribe(self, *patterns: str, type: type[T], group: str = ...) -> MessageReader[T]: ...
+    def subscribe(
+        self, *patterns: str, type: type[T], group: str = ...
+    ) -> microos.event.MessageReader[T]: ...
     @overload
     def subscribe(
         self, *patterns: str, type: Any = ..., group: str = ...
-    ) -> MessageReader[Any]: ...
+    ) -> microos.event.MessageReader[Any]: ...
     @any_thread
-    def subscribe(self, *patterns: str, type: Any = Any, group: str = "") -> MessageReader[Any]:
+    def subscribe(
+        self, *patterns: str, type: Any = Any, group: str = ""
+    ) -> microos.event.MessageReader[Any]:
         """Return an async iterator over the transient messages published to some topics.
 
         The subscription starts when you enter the `async with` block or, if you don't use one, when

@@ -5,8 +5,6 @@ authorization codes and refresh tokens are hashed with SHA-256, and private keys
 the cluster secret.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

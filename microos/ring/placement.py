@@ -32,6 +32,7 @@ Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
 from math import ceil
@@ -56,9 +57,16 @@ TopologyPath = tuple[str, ...]
 PlacementTable = tuple[tuple[int, ...], ...]
 """For each slot, its owners in order of preference, as indexes into the sorted member list."""
 
-_NAMES = tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
-_ORDER = tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_NAMES[slot], SEED), slot)))
-"""The pseudorandom order in which slots are assigned their owners."""
+
+@functools.cache  # det: a constant
+def _slot_names() -> tuple[bytes, ...]:
+    return tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
+
+
+@functools.cache  # det: a constant
+def _slot_order() -> tuple[int, ...]:
+    """Return the pseudorandom order in which slots are assigned their owners."""
+    return tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_slot_names()[slot], SEED), slot)))
 
 
 class PlacementCache:
@@ -92,7 +100,7 @@ def scores(node_id: NodeId, weight: int) -> tuple[int, ...]:
     without needing logarithms.
     """
     seeds = [xxh3(node_id.encode(), SEED + draw) for draw in range(weight)]
-    return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _NAMES)
+    return tuple(max([xxh3(name, seed) for seed in seeds]) for name in _slot_names())
 
 
 def placement_table(
@@ -141,7 +149,7 @@ def placement_table(
         # Replicas at rank 0 are primaries, so both the primary cap and the replica cap apply.
         cap = [min(caps) for caps in zip(replicas_cap, primaries_cap, strict=True)]
         cap = replicas_cap if rank else cap
-        for slot in _ORDER:
+        for slot in _slot_order():
             replica_set = replica_sets[slot]
             in_region, in_zone = [region[i] for i in replica_set], [zone[i] for i in replica_set]
             for chosen in candidates[slot]:

@@ -23,6 +23,7 @@ from microos._base.codec import DECODE_ERRORS, encode, type_name
 from microos._base.exceptions import mark_as_request_error
 from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
+from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import _types as types
@@ -190,8 +191,10 @@ class Endpoint(TypedContract):
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
         signature = types.signature(name, handler)
-        self.schema = types.schema(name, signature)
-        """The JSON Schema of the arguments and result, encoded deterministically."""
+        self.schema = b"" if internal and is_internal(service) else types.schema(name, signature)
+        """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
+        built-in endpoints, which are never listed.
+        """
         super().__init__(
             name,
             signature.returns,

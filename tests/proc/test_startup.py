@@ -63,8 +63,9 @@ def client(single_node: Process) -> Any:
 def test_a_connected_client_has_loaded_only_what_it_needs(client: Any) -> None:
     loaded = set(client["when_ready"])
     unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, *ON_FIRST_USE)}
+    unwanted |= {"asyncio", "cryptography", "encodings.idna", "logging.handlers"}
 
-    assert loaded & (unwanted | {"asyncio", "cryptography", "logging.handlers"}) == set()
+    assert loaded & unwanted == set()
     assert sum(name.startswith("microos.") for name in loaded) <= MODULES_MAX
 
 
