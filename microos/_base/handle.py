@@ -7,7 +7,7 @@ caller's thread.
 
 Encoding and validation run application code, which must never block the node. A coroutine marked
 with `in_caller` therefore runs in the caller's thread, and delegates just the I/O to the node's
-thread:
+thread or to a data path (`_cluster/data_path/`):
 
     @in_caller
     async def get(self, key):

@@ -9,7 +9,6 @@ from microos._base.scopes import CancelScopes
 from microos._cluster.local_node import LocalNode
 from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
-from microos._portal.portal import REPORT_WAIT
 from microos._security.access import AccessDenied, Authorizer
 
 
@@ -22,9 +21,7 @@ class AccessControl:
         self._waits = CancelScopes()
         self.denials: dict[AccessDenied, tuple[int, float]] = {}
         """The count and the latest Unix time of each distinct denial, whether enforced or not."""
-        self.policy = Authorizer(
-            local.service, tasks.portal.marshal(self.report_denial, REPORT_WAIT)
-        )
+        self.policy = Authorizer(local.service, tasks.portal.marshal(self.report_denial))
         self.policy.on_change.append(self._waits.cancel)
 
     def report_denial(self, denial: AccessDenied) -> None:

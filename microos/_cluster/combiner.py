@@ -53,7 +53,7 @@ GRACE = 0.01
 
 
 CONTENDED = ConflictError("the key is being updated concurrently")
-"""The result of `try_alone` if the update must be queued with `update` instead."""
+"""The result of `try_uncontended` if the update must be queued with `update` instead."""
 
 
 class UpdateTarget(Protocol[S]):
@@ -115,8 +115,8 @@ class UpdateCombiner(Generic[S]):
         self._queues: dict[Hashable, deque[_PendingUpdate[S]]] = {}
         self._commits: dict[Hashable, tuple[list[_PendingUpdate[S]], trio.CancelScope]] = {}
         """The batch in flight for each key, and the scope that cancels it."""
-        self._alone: dict[Hashable, UpdateTarget[S]] = {}
-        """The keys on which `try_alone` is running, in any thread."""
+        self._uncontended: dict[Hashable, UpdateTarget[S]] = {}
+        """The keys on which `try_uncontended` is running, in any thread."""
         self._capacity = WeightedSemaphore(name, clock, limits.UPDATES_MAX)
 
     async def update(
@@ -163,8 +163,8 @@ class UpdateCombiner(Generic[S]):
         if update.error is not None:
             raise update.error
 
-    async def try_alone(
-        self, key: Hashable, target: UpdateTarget[S], change: Callable[[S], S], deadline: float
+    async def try_uncontended(
+        self, key: Hashable, target: UpdateTarget[S], change: Callable[[S], S], timeout: float
     ) -> Exception | None:
         """Make one attempt at an update in the calling thread, unless the key is contended.
 
@@ -174,20 +174,23 @@ class UpdateCombiner(Generic[S]):
         Raises:
             MicroosError: If reading or writing fails.
         """
-        if key in self._queues or self._alone.setdefault(key, target) is not target:
+        if key in self._queues or self._uncontended.setdefault(key, target) is not target:
             return CONTENDED
         try:
+            deadline = self._clock.now() + timeout
             before = await target.read(deadline)
             try:
                 after = change(before)
             except Exception as error:
                 await target.release()
                 return error
+            if self._clock.now() >= deadline:
+                raise _not_written_error(timeout)
             await target.write(before, after, deadline)
         except ConflictError:
             return CONTENDED
         finally:
-            del self._alone[key]
+            del self._uncontended[key]
         return None
 
     def _cancel_if_abandoned(self, key: Hashable) -> None:
@@ -309,6 +312,10 @@ def _deadline_error(update: _PendingUpdate[S], timeout: float) -> Exception:
             f"the update was sent but not acknowledged within {timeout:g} s; read the value to "
             "check whether the update was applied"
         )
+    return _not_written_error(timeout)
+
+
+def _not_written_error(timeout: float) -> UnavailableError:
     return UnavailableError(
         f"the update timed out after {timeout:g} s waiting for earlier updates or for the "
         "replicas; nothing was written, so it is safe to retry"

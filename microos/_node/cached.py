@@ -235,7 +235,7 @@ async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
     if node._portal.is_in_node_thread():
         return await coroutine
     front_end = getattr(node._for_application, "_front_end", None)
-    if front_end is not None and front_end.is_in_loop():
+    if front_end is not None and front_end.owns_running_loop():
         return await front_end.run(coroutine)  # type: ignore[no-any-return]
     # Async Django and Flask views use a node that was opened with the blocking API. Import lazily,
     # because trio applications don't need asyncio.

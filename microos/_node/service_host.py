@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
-from microos._portal.portal import REPORT_WAIT
 from microos._portal.proxy import adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
@@ -62,7 +61,7 @@ class ServiceHost:
         self._serve_endpoints = partial(
             serve_endpoints,
             threads=threads,
-            observe=kernel.tasks.portal.marshal(kernel.runtime.observe, REPORT_WAIT),
+            observe=kernel.tasks.portal.marshal(kernel.runtime.observe),
             entropy=kernel.runtime.entropy,
             settings=kernel.settings.rpc,
             access=kernel.access,

@@ -136,12 +136,15 @@ class AsyncioFrontEnd(FrontEnd):
         self.check_process, self.post = portal.check_process, portal.post
         self.loop = loop
         self._threads = threads
-        self.is_in_loop = threads.is_in_event_loop = lambda: asyncio._get_running_loop() is loop
+        threads.is_in_event_loop = self.owns_running_loop
         self._mailbox = LoopMailbox(partial(wake, loop))
         if isinstance(loop, asyncio.SelectorEventLoop):
             forks.close_in_children(loop, _unshare)
 
     # Called by the application.
+
+    def owns_running_loop(self) -> bool:
+        return asyncio._get_running_loop() is self.loop
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy for a handle, if it needs one."""

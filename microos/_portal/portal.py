@@ -15,7 +15,6 @@ instead enforced inside the node, where each request's deadline is known.
 from __future__ import annotations
 
 import os
-import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -33,9 +32,6 @@ from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 NEW, RUNNING, ENDED, REJECTED, CANCELLED = "new", "running", "ended", "rejected", "cancelled"
 """The states of a request."""
-
-REPORT_WAIT = 1.0
-"""Seconds for which an application's thread waits for the node to log an event (`marshal`)."""
 
 
 class PortalRequest:
@@ -232,23 +228,17 @@ class Portal:
                 self._is_woken = False  # Otherwise, later requests would never wake the node.
                 raise
 
-    def marshal(self, function: Callable[..., object], wait: float = 0.0) -> Callable[..., None]:
+    def marshal(self, function: Callable[..., object]) -> Callable[..., None]:
         """Return a thread-safe version of a function that must run in the node's thread.
 
-        Args:
-            wait: Seconds for which other threads wait for the function to return, so that a log
-                record precedes the error that it explains. Never wait while holding a lock.
+        Other threads only schedule the function, and don't wait for it.
         """
 
         def call(*arguments: object) -> None:
             if self.is_in_node_thread():
                 function(*arguments)
-                return
-            self.post(partial(context_for_node().run, function, *arguments))
-            if wait and not self.has_ended:
-                ended = threading.Event()
-                self.post(ended.set)
-                ended.wait(wait)
+            else:
+                self.post(partial(context_for_node().run, function, *arguments))
 
         return call
 

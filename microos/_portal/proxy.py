@@ -1,8 +1,8 @@
 """Proxies, through which an application in another thread uses a node's objects.
 
-    node.kv.bucket("carts").put("ann", cart)
-      │    │      │            └ runs in the node's thread
-      └────┴──────┴ proxies, created on first use
+    node.config.set("limits", limits)
+      │    │     └ runs in the node's thread
+      └────┴ proxies, created on first use
 
 A proxy exposes the attributes and methods of its handle (`_base/handle.py`), so every feature has
 the same interface in every front end. Only the way of waiting for a result differs:
@@ -98,9 +98,13 @@ class FrontEnd(Adapter, Protocol):
 
     check_process: Callable[[], None]
     """See `Portal.check_process`."""
+    is_blocking: bool
+
+    def owns_running_loop(self) -> bool:
+        """Return whether the caller is running in this front end's event loop."""
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the node's thread, returning its result or an awaitable for it."""
+        """Run a handle's coroutine, and return its result or an awaitable for it."""
 
     def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
         """Run a coroutine in the node's thread, on behalf of an `in_caller` coroutine."""

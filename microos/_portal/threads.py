@@ -23,7 +23,7 @@ from typing import Any, Protocol
 import msgspec
 import trio
 
-from microos._base import forks, limits
+from microos._base import forks, limits, shared_state
 from microos._base.exceptions import mark_as_request_error
 from microos._base.handle import Handle, call_depth, current_front_end, runs_in_caller
 from microos._portal.activity import current_activity
@@ -193,7 +193,6 @@ class BlockingFrontEnd(FrontEnd):
     """
 
     is_blocking = True
-    is_in_loop = staticmethod(bool)
 
     def __init__(
         self, portal: Portal, threads: int, observe: Callable[[str, object], None]
@@ -206,6 +205,9 @@ class BlockingFrontEnd(FrontEnd):
         """Returns whether the current thread is running the application's event loop."""
 
     # Called by the application.
+
+    def owns_running_loop(self) -> bool:
+        return False
 
     def wrap(self, handle: Any) -> Any:
         """Return a proxy for a handle."""
@@ -256,7 +258,9 @@ class BlockingFrontEnd(FrontEnd):
         if job is not None:
             job.begin(request)
         try:
-            if not ended.acquire(timeout=timeout):
+            with shared_state.unlocked():
+                has_ended = ended.acquire(timeout=timeout)
+            if not has_ended:
                 raise UnavailableError(
                     f"the node's event loop is blocked and did not respond within {timeout:g} s; "
                     "check the node's log for details"
@@ -413,7 +417,8 @@ class ThreadBlock(HeldBlock):
             return  # This is a forked child, and the node's thread only exists in the parent.
         self._begin_exit()
         try:
-            self._updates.get()
+            with shared_state.unlocked():
+                self._updates.get()
         except BaseException as interruption:  # Raised by a signal handler.
             if self._abort is not None:
                 self._abort(self._value)

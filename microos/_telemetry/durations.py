@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from threading import RLock
 
+from microos._base import shared_state
 from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import Histogram
@@ -39,7 +39,6 @@ class SpanDurations(Histogram):
         self._has_names = bool(label)
         self._new: deque[tuple[str, str, float]] = deque()
         """The name, error and duration of each buffered span. Any thread may append."""
-        self._merging = RLock()
         self._recent: dict[Labels, Distribution] = {}
         labels = [label, "outcome"] if label else ["outcome"]
         super().__init__(name, help, labels, registry=registry)
@@ -60,12 +59,12 @@ class SpanDurations(Histogram):
     @contextmanager
     def _locked(self, timeout: float) -> Iterator[bool]:
         """Try to exclude other threads. A signal handler may have suspended the lock's holder."""
-        is_locked = self._merging.acquire(timeout=timeout)
+        is_locked = shared_state.lock.acquire(timeout=timeout)
         try:
             yield is_locked
         finally:
             if is_locked:
-                self._merging.release()
+                shared_state.lock.release()
 
     def _flush(self) -> None:
         """Merge the buffered durations into both the cumulative and the recent distributions."""

@@ -56,7 +56,7 @@ CLEAR_CONCURRENCY = 32
 
 
 class ResultCache(msgspec.Struct, eq=False):
-    """The cached, encoded results of one function. Its methods run in the node's thread.
+    """The cached, encoded results of one function. Its coroutines run in the node's thread.
 
     Args:
         name: The function's name, for log messages.

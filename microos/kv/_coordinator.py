@@ -111,7 +111,7 @@ class StoreCoordinator:
         on_error: Callable[[str, Exception], None],
     ) -> None:
         self._calls = calls
-        self._clock = scheduler = calls.scheduler
+        self._scheduler = scheduler = calls.scheduler
         self.recorder = recorder
         self.durations = durations
         self._on_error = on_error
@@ -136,7 +136,7 @@ class StoreCoordinator:
     def _advance_clock(self, core: StoreCore, stamp: int) -> None:
         """Adopt a timestamp from another core of this process."""
         with suppress(RemoteProtocolError):  # The clock still advances as far as it may.
-            core.stamps.observe(stamp, self._clock.now())
+            core.stamps.observe(stamp, self._scheduler.now())
 
     def _after_effects(self, core: StoreCore) -> None:
         """Update the core's timer, and anything else that depends on its state."""
@@ -161,13 +161,13 @@ class StoreCoordinator:
                 await self.capacity.acquire(deadline, units)
             try:
                 core = self._running_core()
-                number = begin(core, self._clock.now())
-                waiter = waiting[number] = self._clock.waiter()
+                number = begin(core, self._scheduler.now())
+                waiter = waiting[number] = self._scheduler.waiter()
                 if len(waiting) < BATCH_THRESHOLD or core.has_results:
                     self._pump(core)
                 elif not self._is_flush_scheduled:
                     self._is_flush_scheduled = True
-                    self._clock.call_soon(self._flush)
+                    self._scheduler.call_soon(self._flush)
                 return await waiter.wait(partial(self._cancel, core, number))
             finally:
                 self.capacity.release(units)
@@ -181,7 +181,7 @@ class StoreCoordinator:
             Each operation's result or `MicroosError`, in order.
         """
         units = len(begin) + size // limits.KV_OPERATION_BYTES
-        waiters: list[Waiter[object]] = [self._clock.waiter() for _ in begin]
+        waiters: list[Waiter[object]] = [self._scheduler.waiter() for _ in begin]
         numbers: list[int] = []
         with self.recorder.span("store", name, durations=self.durations):
             try:
@@ -192,7 +192,7 @@ class StoreCoordinator:
                 core = self._running_core()
                 for begin_one, waiter in zip(begin, waiters, strict=True):
                     try:
-                        numbers.append(begin_one(core, self._clock.now()))
+                        numbers.append(begin_one(core, self._scheduler.now()))
                         self._waiting[numbers[-1]] = waiter
                     except MicroosError as error:
                         waiter.settle(error)
@@ -209,7 +209,7 @@ class StoreCoordinator:
 
     def _cancel(self, core: StoreCore, number: int) -> None:
         if self._waiting.pop(number, None) is not None:
-            core.cancel(number, self._clock.now())
+            core.cancel(number, self._scheduler.now())
             self._pump(core)
 
     def _finish(self, number: int, result: object) -> None:
@@ -273,7 +273,7 @@ class StoreCoordinator:
 
     def _send_many(self, core: StoreCore, node_id: NodeId, sends: list[SendRingRequest]) -> None:
         def done(outcome: Outcome) -> None:
-            now, receive = self._clock.now(), core.receive
+            now, receive = self._scheduler.now(), core.receive
             responses = _batch_responses(outcome, len(sends))
             for send, response in zip(sends, responses, strict=False):
                 receive(RingResponseReceived(send.token, response), now)
@@ -296,7 +296,7 @@ class StoreCoordinator:
         token = send.token
 
         def done(outcome: Outcome) -> None:
-            now = self._clock.now()
+            now = self._scheduler.now()
             if isinstance(outcome, MicroosError):
                 core.receive(
                     RingRequestFailed(token, not isinstance(outcome, UnavailableError)), now

@@ -12,7 +12,6 @@ The simulator's `cores` layer runs this driver on its event heap (`tests/sim/sto
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
@@ -93,8 +92,11 @@ class StoreDriver(StoreCoordinator):
         self._participates = participates
         self.view: StoreView | None = None
         """An immutable snapshot for the data paths, or None until the core has started."""
-        self.stamp_floor = 0
-        """A timestamp that all of this process's future versions exceed, on any data path."""
+        self.synchronizes_clocks = False
+        """Whether each operation first catches up with the process's other cores.
+
+        At consistency level `one`, the replicas' clocks don't suffice to order a process's writes.
+        """
         self._has_stopped = False
         self._later: dict[int, DeferredResponder] = {}
         self._handle = 0
@@ -109,12 +111,12 @@ class StoreDriver(StoreCoordinator):
         """The last announced progress: entries copied, and whether memory is exhausted."""
         self._progress_due = -inf
         self._moved = trio.Event()
-        self._alarm = Alarm(self._clock, self._deadline, self._wake)
+        self._alarm = Alarm(self._scheduler, self._deadline, self._wake)
         runtime = kernel.runtime
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates", runtime.clock, runtime.random("kv.updates"), kernel.tasks.spawn
         )
-        self._watches = KeyWatches(self._clock, lambda: self.core, self._post)
+        self._watches = KeyWatches(self._scheduler, lambda: self.core, self._post)
         for endpoint in dict.fromkeys((ENDPOINT, *ENDPOINTS.values())):
             kernel.calls.serve_inline(endpoint, self._request)
         kernel.members.on_change(self._members_changed)
@@ -146,7 +148,7 @@ class StoreDriver(StoreCoordinator):
         self._start()
 
     def _start(self) -> None:
-        kernel, now, wall = self._kernel, self._clock.now(), self._clock.wall()
+        kernel, now, wall = self._kernel, self._scheduler.now(), self._scheduler.wall()
 
         # All cores of a process share one start time, because replicas use the sender's uptime to
         # measure how long a request was in transit.
@@ -187,15 +189,15 @@ class StoreDriver(StoreCoordinator):
         return self._core is not None and self._core.ring.number > 0 and not self.under_replicated
 
     def _handover_backlog(self) -> HandoverBacklog | None:
-        self.core.anti_entropy.shorten_grace(self._clock.now())
+        self.core.anti_entropy.shorten_grace(self._scheduler.now())
         self._alarm.moved()
         return handover_backlog(self._kernel, self.core)
 
     def _announce_progress(self, core: StoreCore) -> None:
         """Announce fill progress, so that draining nodes see it even before a slot is complete."""
         progress = (core.anti_entropy.entries_filled, core.anti_entropy.is_full)
-        if progress != self._progress and self._clock.now() >= self._progress_due:
-            self._progress, self._progress_due = progress, self._clock.now() + PROGRESS_INTERVAL
+        if progress != self._progress and self._scheduler.now() >= self._progress_due:
+            self._progress, self._progress_due = progress, self._scheduler.now() + PROGRESS_INTERVAL
             self._kernel.members.adverts.set_fill_progress(*progress)
 
     # Membership and ring changes.
@@ -205,7 +207,7 @@ class StoreDriver(StoreCoordinator):
         if core is not None:
             views = self._kernel.members.adverts.views()
             members = LiveMembersChanged.from_views(views)
-            core.receive(members, self._clock.now())
+            core.receive(members, self._scheduler.now())
             self._publish(members=members)
             self._has_draining_owner = bool(draining_owners(core.ring, views))
             self._watches.reroute()
@@ -215,7 +217,7 @@ class StoreDriver(StoreCoordinator):
         self._moved.set()
         core = self._core
         if core is not None:
-            core.receive(RingChanged(self._kernel.ring.current()[0]), self._clock.now())
+            core.receive(RingChanged(self._kernel.ring.current()[0]), self._scheduler.now())
             self._publish(ring=core.ring)
             core.anti_entropy.exchange_clocks()
             self._watches.reroute()
@@ -230,21 +232,25 @@ class StoreDriver(StoreCoordinator):
 
     # Operations.
 
-    def in_caller(
-        self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, weak: bool = False
+    def run_on_path(
+        self,
+        method: Callable[..., Coroutine[Any, Any, T]],
+        *arguments: Any,
+        consistency_one: bool = False,
+        needs_loop: bool = False,
     ) -> Awaitable[T]:
-        """Call `StoreCoordinator.run` or `run_all` on the calling thread's coordinator.
+        """Call `method(coordinator, *arguments)` with the coordinator of the caller's data path.
 
         Args:
-            weak: Whether the operation's consistency level is `one`.
+            needs_loop: See `DataPaths.run`.
         """
         view = self.view
-        if weak:
-            method = partial(self._keep_order, method)
+        if consistency_one:
+            self.synchronizes_clocks = True
         # The node's own core is the fastest if it needs no other node.
-        if view is None or (self._participates and (weak or len(view.ring.members) < 2)):
+        if view is None or (self._participates and (consistency_one or len(view.ring.members) < 2)):
             return in_node(method(self, *arguments))
-        return self._kernel.paths.run(self._on_path, method, arguments)
+        return self._kernel.paths.run(self._on_path, method, arguments, needs_loop=needs_loop)
 
     def _on_path(
         self,
@@ -260,26 +266,24 @@ class StoreDriver(StoreCoordinator):
             store = path.parts[self] = PathStore(path, self, self._kernel.ring.owner, writer)
         return method(store, *arguments)
 
-    async def _keep_order(
-        self, method: Callable[..., Awaitable[T]], store: StoreCoordinator, *arguments: Any
-    ) -> T:
-        """Make later writes supersede this one, even if they consult replicas that lack it."""
-        try:
-            return await method(store, *arguments)
-        finally:
-            if store._core is not None:
-                stamp = store._core.stamps.peek(self._clock.now())
-                self.stamp_floor = max(stamp, self.stamp_floor)
+    def _coordinators(self) -> list[StoreCoordinator]:
+        paths = list(self._kernel.paths.open)
+        return [self, *(path.parts[self] for path in paths if self in path.parts)]
+
+    def latest_timestamp(self) -> int:
+        """Return the highest timestamp of any core in this process. Thread-safe."""
+        cores, now = (each._core for each in self._coordinators()), self._scheduler.now()
+        return max(core.stamps.peek(now) for core in cores if core is not None)
 
     def deadline_after(self, seconds: float) -> float:
-        return self._clock.now() + seconds
+        return self._scheduler.now() + seconds
 
     def _running_core(self) -> StoreCore:
         if self._has_stopped:
             # A stopped core would still store and acknowledge a write that could never be read.
             raise stopped_error()
-        if self.stamp_floor:
-            self._advance_clock(self.core, self.stamp_floor)
+        if self.synchronizes_clocks:
+            self._advance_clock(self.core, self.latest_timestamp())
         return self.core
 
     async def wait_for_newer(self, slot: int, name: bytes, known: bytes) -> bytes:
@@ -295,7 +299,7 @@ class StoreDriver(StoreCoordinator):
         return known
 
     async def sleep(self, seconds: float) -> None:
-        await self._clock.sleep_until(self._clock.now() + seconds)
+        await self._scheduler.sleep_until(self._scheduler.now() + seconds)
 
     def _request(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes | None:
         """Serve a request from another node.
@@ -315,7 +319,7 @@ class StoreDriver(StoreCoordinator):
                 self._pump(core)
             return encode(responses)
         self._handle += 1
-        response = core.serve(request, sender, self._clock.now(), self._handle)
+        response = core.serve(request, sender, self._scheduler.now(), self._handle)
         if response is None:
             self._later[self._handle] = later
         if core.has_effects:
@@ -326,7 +330,7 @@ class StoreDriver(StoreCoordinator):
         self, core: StoreCore, many: RingRequestBatch, sender: NodeId
     ) -> RingResponseBatch:
         """Serve as many requests as fit in one response page. The sender retries the rest."""
-        now, size = self._clock.now(), 0
+        now, size = self._scheduler.now(), 0
         responses: list[ReplicaResponse] = []
         for request in many.requests:
             response = core.serve(request, sender, now, 0)
@@ -362,7 +366,7 @@ class StoreDriver(StoreCoordinator):
         return min(self._core.deadline, self._report_at) if self._core is not None else inf
 
     def _wake(self) -> None:
-        core, now = self._core, self._clock.now()
+        core, now = self._core, self._scheduler.now()
         if core is not None:
             if now >= self._report_at:
                 self._report(core, now)
@@ -412,7 +416,6 @@ class StoreDriver(StoreCoordinator):
         return core.under_replicated
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
-        stores = [self, *(p.parts[self] for p in list(self._kernel.paths.open) if self in p.parts)]
-        queues = [store.capacity.statistics() for store in stores]
+        queues = [store.capacity.statistics() for store in self._coordinators()]
         size, drops = max(each.size for each in queues), sum(each.drops for each in queues)
         return (replace(queues[0], size=size, drops=drops),)

@@ -27,13 +27,12 @@ Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so stalen
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from math import inf
 from typing import Any, TypeVar
 
-from microos._base import limits
+from microos._base import limits, shared_state
 from microos._base.handle import in_caller
 from microos._cluster.kernel import Kernel
 from microos._telemetry.metric import Counter, Gauge
@@ -78,10 +77,7 @@ class NearRecord:
 
 
 class NearCache:
-    """The near cache that all buckets of one node share. Thread-safe unless noted otherwise.
-
-    Args:
-    """
+    """The near cache that all buckets of one node share. Thread-safe unless noted otherwise."""
 
     def __init__(self, kernel: Kernel, watches: KeyWatches) -> None:
         self._kernel = kernel
@@ -90,7 +86,6 @@ class NearCache:
         self.timer = kernel.runtime.clock.timer
         self.staleness = kernel.settings.kv.near_cache_staleness
         self._size_max = kernel.settings.kv.near_cache_memory
-        self._lock = threading.RLock()  # Reentrant, because a signal handler may read a key.
         self._records: OrderedDict[bytes, NearRecord] = OrderedDict()
         """The records by storage name, least recently used first."""
         self._size = 0
@@ -113,7 +108,7 @@ class NearCache:
 
     def get(self, name: bytes) -> NearRecord | None:
         """Return a key's record if it may be served."""
-        with self._lock:
+        with shared_state.lock:
             record = self._records.get(name)
             if record is None:
                 return None
@@ -128,7 +123,7 @@ class NearCache:
 
     def reserve(self, slot: int, name: bytes) -> NearRecord:
         """Return the token for `fill`. Call this before the read starts."""
-        with self._lock:
+        with shared_state.lock:
             record = self._records.get(name)
             if record is None:
                 self._insert(name, record := NearRecord(slot, name))
@@ -146,7 +141,7 @@ class NearCache:
                 if ttl_ms := expiry_of(entry):
                     # The remaining TTL was rounded to milliseconds on its way here.
                     record.expires = started + (ttl_ms - 1) / 1000.0
-        with self._lock:
+        with shared_state.lock:
             is_cached = started < token.expires and token.matches(record.head)
             if self._records.get(name) is token and not is_cached:
                 self._remove(name)
@@ -156,7 +151,7 @@ class NearCache:
 
     def invalidate(self, names: Iterable[bytes], reason: str = "invalidated") -> None:
         """Drop these keys, and prevent reads that are in flight from caching them."""
-        with self._lock:
+        with shared_state.lock:
             for name in names:
                 if name in self._records:
                     self._remove(name, reason)
@@ -164,7 +159,7 @@ class NearCache:
 
     def clear(self, prefix: bytes = b"") -> None:
         """Invalidate every key whose storage name starts with `prefix`."""
-        with self._lock:
+        with shared_state.lock:
             names = [name for name in self._records if name.startswith(prefix)]
         self.invalidate(names)
 
@@ -201,7 +196,7 @@ class NearCache:
 
     def _update_watches(self) -> None:
         """Watch the keys that have been cached, and release those that have been dropped."""
-        with self._lock:
+        with shared_state.lock:
             self._is_update_pending = False
             changed, self._changed = self._changed, {}
             for name in changed:
@@ -220,7 +215,7 @@ class NearCache:
     def revalidate(self, names: Iterable[bytes]) -> None:
         """Determine which owners vouch for these keys, after their reports have changed."""
         replica_sets = self._kernel.ring.current()[0].replica_sets
-        with self._lock:
+        with shared_state.lock:
             for name in names:
                 record = self._records.get(name)
                 if record is None or record.expires == -inf or name not in self._watched:
@@ -243,7 +238,7 @@ class NearCache:
     def _on_ring_change(self) -> None:
         before, self._ring = self._ring.positions, self._kernel.ring.current()[0]
         after = self._ring.positions
-        with self._lock:
+        with shared_state.lock:
             moved = [name for name, r in self._records.items() if before[r.slot] != after[r.slot]]
         self.invalidate(moved, "unconfirmed")
 

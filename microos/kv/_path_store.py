@@ -42,12 +42,11 @@ class NodeStore(Protocol):
     """The part of `StoreDriver` that other threads may read."""
 
     view: StoreView | None
-    stamp_floor: int
+    synchronizes_clocks: bool
     recorder: SpanRecorder
     durations: SpanDurations
 
-    @property
-    def core(self) -> StoreCore: ...
+    def latest_timestamp(self) -> int: ...
 
 
 class PathStore(StoreCoordinator):
@@ -68,14 +67,14 @@ class PathStore(StoreCoordinator):
 
     def refresh(self) -> None:
         """Catch up with the node's view of the ring and the members."""
-        before, view, now = self._view, self._driver.view, self._clock.now()
+        before, view, now = self._view, self._driver.view, self._scheduler.now()
         if view is None or view is before or self._is_closed:
             return
         self._view, core = view, self._core
         if core is None or before is None or view.create_core is not before.create_core:
             self._fail_all(CLUSTER_REPLACED)
             core = self._core = view.create_core(self._me, core.last_operation if core else 0)
-            self._advance_clock(core, self._driver.core.stamps.peek(now))
+            self._advance_clock(core, self._driver.latest_timestamp())
         zones = view.members.zones
         own_zone = {self._me.node_id: zones.get(self._node_id, "")}
         core.receive(msgspec.structs.replace(view.members, zones={**zones, **own_zone}), now)
@@ -87,8 +86,8 @@ class PathStore(StoreCoordinator):
             self.refresh()
         if self._core is None or self._is_closed:
             raise stopped_error()
-        if self._driver.stamp_floor:
-            self._advance_clock(self._core, self._driver.stamp_floor)
+        if self._driver.synchronizes_clocks:
+            self._advance_clock(self._core, self._driver.latest_timestamp())
         return self._core
 
     def _after_effects(self, core: StoreCore) -> None:
@@ -103,7 +102,7 @@ class PathStore(StoreCoordinator):
     def _wake(self) -> None:
         assert self._core is not None
         self._path.calls.poll()
-        self._core.wake(self._clock.now())
+        self._core.wake(self._scheduler.now())
         self._pump(self._core)
 
     def _close(self) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from microos._base import limits
-from microos._base.handle import Executor, in_caller, in_node
+from microos._base.handle import Executor, in_caller, in_node, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONTENDED
 from microos._security.access import Authorizer
@@ -90,8 +90,8 @@ class RingBucket(Bucket[T]):
         self._check("kv.read")
         deadline = self._driver.deadline_after(wait)
         begin = self._read_starter(key, consistency_one, deadline)
-        entry = await self._driver.in_caller(
-            _run, f"get {self.name}", begin, deadline, weak=consistency_one
+        entry = await self._driver.run_on_path(
+            _run, f"get {self.name}", begin, deadline, consistency_one=consistency_one
         )
         assert entry is None or isinstance(entry, bytes)
         return entry
@@ -139,8 +139,8 @@ class RingBucket(Bucket[T]):
         deadline: float,
     ) -> list[Any]:
         """Run reads concurrently, and raise the first error if any of them fails."""
-        results = await self._driver.in_caller(
-            _run_all, f"get_many {self.name}", begin, deadline, weak=consistency_one
+        results = await self._driver.run_on_path(
+            _run_all, f"get_many {self.name}", begin, deadline, consistency_one=consistency_one
         )
         for result in results:
             if isinstance(result, MicroosError):
@@ -191,13 +191,13 @@ class RingBucket(Bucket[T]):
 
         operation = "delete" if value is None else "put"
         try:
-            written = await self._driver.in_caller(
+            written = await self._driver.run_on_path(
                 _run,
                 f"{operation} {self.name}",
                 begin,
                 deadline,
                 len(value or b""),
-                weak=consistency_one,
+                consistency_one=consistency_one,
             )
         finally:
             self._invalidate((key,))
@@ -217,8 +217,13 @@ class RingBucket(Bucket[T]):
                 for key, value in batch
             ]
             try:
-                results += await self._driver.in_caller(
-                    _run_all, f"put_many {self.name}", begin, deadline, size, weak=consistency_one
+                results += await self._driver.run_on_path(
+                    _run_all,
+                    f"put_many {self.name}",
+                    begin,
+                    deadline,
+                    size,
+                    consistency_one=consistency_one,
                 )
             finally:
                 self._invalidate(key for key, _ in batch)
@@ -266,13 +271,14 @@ class RingBucket(Bucket[T]):
             run_operation = partial(store.run, f"update {self.name}")
             target = RingUpdateTarget(run_operation, slot, name, self._flags)
             if store is not driver:
-                return await driver.updates.try_alone(name, target, change, deadline)
+                return await driver.updates.try_uncontended(name, target, change, wait)
             left = deadline - driver.deadline_after(0.0)
             await driver.updates.update(name, target, change, left, run=run)
             return None
 
         try:
-            outcome = await driver.in_caller(update)
+            # A thread that ran the application's function itself couldn't give up at the deadline.
+            outcome = await driver.run_on_path(update, needs_loop=run is not run_inline)
             if outcome is CONTENDED:
                 await in_node(update(driver))
             elif outcome is not None:
@@ -297,7 +303,7 @@ class RingBucket(Bucket[T]):
             return core.increment(slot, name, increment, deadline=deadline, now=now)
 
         try:
-            counter = await self._driver.in_caller(_run, f"incr {self.name}", begin, deadline)
+            counter = await self._driver.run_on_path(_run, f"incr {self.name}", begin, deadline)
         except RejectedError as error:
             if error.reason not in (NOT_AN_INTEGER, OVERFLOW):
                 raise

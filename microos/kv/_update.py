@@ -20,7 +20,7 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 
 RunOperation = Callable[[Callable[[StoreCore, float], int], float, int], Awaitable[object]]
-"""Runs one core operation and returns its result, like `StoreDriver.run`."""
+"""Runs one core operation and returns its result, like `StoreCoordinator.run`."""
 
 
 class RingUpdateTarget(msgspec.Struct, frozen=True):

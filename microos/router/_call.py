@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 
+from microos._base import shared_state
 from microos._base.handle import Executor, run_inline
 from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
@@ -77,8 +78,8 @@ class DispatchContext(msgspec.Struct, frozen=True):
     """What all of a node's dispatchers share."""
 
     endpoints: Mapping[str, EndpointView]
-    create_endpoint: Callable[[str], EndpointView]
-    """Adds a view to `endpoints`. Only the node's thread may call this."""
+    look_up: Callable[[str], EndpointView]
+    """Creates or refreshes a view. Only the node's thread may call this."""
     timeout: float
     """The default timeout in seconds, for endpoints that don't declare one."""
     random: RandomSource
@@ -90,8 +91,8 @@ class DispatchContext(msgspec.Struct, frozen=True):
 class CallDispatcher:
     """Runs logical calls, including their middleware, retries and hedging.
 
-    Each data path has its own dispatcher. They share the views, whose locks they hold only between
-    two `await`s.
+    Each data path has its own dispatcher. They share the views, which they only change while
+    holding `shared_state.lock`.
 
     Args:
         calls: The data path's RPC driver.
@@ -109,7 +110,7 @@ class CallDispatcher:
     ) -> None:
         self._shared = shared
         self._calls = calls
-        self._clock = calls.scheduler
+        self._scheduler = calls.scheduler
         self._access = shared.access
         self._random = shared.random
         self._attempt_middleware = filter_middleware("attempt", middleware)
@@ -134,10 +135,12 @@ class CallDispatcher:
         streams: CallerStreams | None,
     ) -> Any:
         """Make a call and return its result. See `Router._call` for arguments and errors."""
-        now = self._clock.now()
+        now = self._scheduler.now()
         deadline = self._deadline(contract, timeout, now)
         name, shared = contract.name, self._shared
-        endpoint = shared.endpoints.get(name) or await self._endpoint(name)
+        endpoint = shared.endpoints.get(name)
+        if endpoint is None or not endpoint.view.was_known:
+            endpoint = await self._scheduler.in_node(run_inline(partial(shared.look_up, name)))
         span = shared.recorder.span("call", name, durations=shared.durations)
         call = OutgoingCall(contract, endpoint.view.service, name, arguments, deadline, span, key)
         if only is not None or streams is not None:
@@ -165,11 +168,6 @@ class CallDispatcher:
         endpoint.successes += 1
         return result
 
-    async def _endpoint(self, name: str) -> EndpointView:
-        shared = self._shared
-        create = partial(shared.create_endpoint, name)
-        return shared.endpoints.get(name) or await self._clock.in_node(run_inline(create))
-
     def _deadline(self, contract: EndpointContract, timeout: float | None, now: float) -> float:
         """Return the deadline for a call that starts now.
 
@@ -194,7 +192,7 @@ class CallDispatcher:
 
     async def _run_middleware(self, call: OutgoingCall) -> Any:
         """Run the middleware chain, cancelling it if it overruns the deadline."""
-        with self._clock.timeout_at(call.deadline + MIDDLEWARE_GRACE):
+        with self._scheduler.timeout_at(call.deadline + MIDDLEWARE_GRACE):
             try:
                 return await self._chain(call)
             except UnavailableError as error:
@@ -211,8 +209,11 @@ class CallDispatcher:
 
     async def _innermost(self, call: OutgoingCall) -> Any:
         """Send the call at the end of the middleware chain, using whatever time remains."""
-        endpoint = await self._endpoint(call.endpoint)
-        return await self._run_attempts(call, endpoint, self._clock.now())
+        endpoint = self._shared.endpoints.get(call.endpoint)
+        if endpoint is None or not endpoint.view.was_known:
+            look_up = partial(self._shared.look_up, call.endpoint)
+            endpoint = await self._scheduler.in_node(run_inline(look_up))
+        return await self._run_attempts(call, endpoint, self._scheduler.now())
 
     async def _run_attempts(self, call: OutgoingCall, endpoint: EndpointView, now: float) -> Any:
         """Encode the arguments once, then send the call, retrying as the policy allows."""
@@ -222,7 +223,7 @@ class CallDispatcher:
             body = call._contract.encode(call.arguments)
         if endpoint.view.splits:
             call._only = endpoint.view.select(call._only, call.key, call.metadata, self._random)
-        budget, lock = endpoint.view.budget, endpoint.view.lock
+        budget = endpoint.view.budget
         deadline = call.deadline
         retry_state = RetryState(
             endpoint.policy.retry, idempotent=call._contract.idempotent, deadline=deadline
@@ -234,7 +235,7 @@ class CallDispatcher:
             )
         has_new_token, is_first = False, True
         while True:
-            with lock:
+            with shared_state.lock:
                 if is_first:
                     budget.record_call(now)
                 attempt = _route(call, endpoint, retry_state, now)
@@ -251,15 +252,17 @@ class CallDispatcher:
                 if call._streams is not None and call._streams.have_started:
                     raise retry_state.final_error(error)  # noqa: B904
                 if not has_new_token and self._access.is_token_rejection(call.endpoint, error):
-                    token = await self._clock.in_node(self._access.renewed(call._token, deadline))
+                    token = await self._scheduler.in_node(
+                        self._access.renewed(call._token, deadline)
+                    )
                     if token:
-                        call._token, has_new_token, now = token, True, self._clock.now()
+                        call._token, has_new_token, now = token, True, self._scheduler.now()
                         continue
                 retry_state.failed(call.instance.node, error)
                 if lacks_endpoint(error) and endpoint.is_missing:
                     raise retry_state.final_error(endpoint.missing_endpoint_error())  # noqa: B904
-                now = self._clock.now()
-                with lock:
+                now = self._scheduler.now()
+                with shared_state.lock:
                     has_untried = any(
                         c.node_id not in retry_state.nodes for c in endpoint.selected(call._only)
                     )
@@ -270,8 +273,8 @@ class CallDispatcher:
                     raise retry_state.final_error(error)  # noqa: B904
             endpoint.retries += 1
             if delay > 0.0:
-                await self._clock.sleep_until(now + delay)
-                now = self._clock.now()
+                await self._scheduler.sleep_until(now + delay)
+                now = self._scheduler.now()
 
     async def _through_middleware(
         self,
@@ -334,14 +337,14 @@ class CallDispatcher:
                         partial(_can_fail_over, call, endpoint, retry_state) if streams else False
                     ),
                 )
-            now = self._clock.now()
+            now = self._scheduler.now()
             if streams is None:
-                with endpoint.view.lock:
+                with shared_state.lock:
                     attempt.record_response(response.load, now)
         except BaseException as error:
-            now = self._clock.now()
+            now = self._scheduler.now()
             call._started -= never_started(error)
-            with endpoint.view.lock:
+            with shared_state.lock:
                 to_raise = _record_failure(call, attempt, error, now)
             span._record_attempt(
                 number, attempt.instance.name, now - attempt.since, span._describe(to_raise)
@@ -373,7 +376,7 @@ class CallDispatcher:
         attempt: RoutedAttempt,
     ) -> ResponseFrame:
         """Send the request, and hedge it if the response is overdue."""
-        waiter: OutcomeWaiter = self._clock.waiter()
+        waiter: OutcomeWaiter = self._scheduler.waiter()
         cancel = post_request(self._calls, call, body, attempt, waiter.settle)
         self._hedgeable[waiter] = HedgeableRequest(
             call, body, endpoint, retry_state, attempt, cancel
@@ -392,7 +395,7 @@ class CallDispatcher:
                 self._hedges.pop(waiter).end()
 
     def _schedule_check(self) -> None:
-        self._clock.call_at(self._clock.now() + HEDGE_INTERVAL, self._hedge_late)
+        self._scheduler.call_at(self._scheduler.now() + HEDGE_INTERVAL, self._hedge_late)
         self._is_check_scheduled = True
 
     def _hedge_late(self) -> None:
@@ -401,7 +404,7 @@ class CallDispatcher:
         if not self._hedgeable:
             return
         self._schedule_check()
-        now = self._clock.now()
+        now = self._scheduler.now()
         for waiter, request in list(self._hedgeable.items()):
             hedges = self._hedges.get(waiter)
             endpoint = request.endpoint
@@ -415,7 +418,7 @@ class CallDispatcher:
                 if hedges is None:
                     hedges = HedgedRequest(request, waiter, self._calls)
                     self._hedges[waiter] = hedges
-                with endpoint.view.lock:
+                with shared_state.lock:
                     hedges.send(now)
 
 
@@ -445,7 +448,7 @@ def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: Retr
     """Return whether a streaming call can fail over if its instance is declared dead."""
     assert call._streams is not None
     assert call.instance is not None
-    with endpoint.view.lock:
+    with shared_state.lock:
         has_others = any(c.node_id != call.instance.node for c in endpoint.selected(call._only))
     return retry_state.has_spare_attempt and not call._streams.have_started and has_others
 

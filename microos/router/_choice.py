@@ -7,8 +7,8 @@ The `with` block is recorded like an RPC call, including its duration and any ex
 breakers, suspicion and least-load balancing all apply. Since the callee sends no load report, the
 block's duration is used as the service time.
 
-Applications in other threads use a `SelectedInstance` directly rather than through a proxy, so the
-object itself is responsible for forwarding the outcome to the node's thread.
+Applications in other threads use a `SelectedInstance` directly rather than through a proxy, so it
+records the outcome while holding `shared_state.lock`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 from functools import cached_property
 from types import TracebackType
 
+from microos._base import shared_state
 from microos._base.clock import Clock
 from microos.discovery._discovery import Instance
 from microos.errors import UnavailableError
@@ -70,7 +71,7 @@ class SelectedInstance:
     def instances(self) -> tuple[Instance, ...]:
         """All instances of the service, best first. The ranking is computed on first access."""
         endpoint = self._endpoint
-        with endpoint.view.lock:
+        with shared_state.lock:
             ranked = (row.candidate for row in rank(endpoint, self._clock.now()))
             others = (
                 endpoint.view.instances[c.node_id] for c in ranked if c is not self._candidate
@@ -79,7 +80,7 @@ class SelectedInstance:
 
     def __enter__(self) -> Instance:
         """Start timing the request, and return the instance."""
-        with self._endpoint.view.lock:
+        with shared_state.lock:
             self._begin()
         return self.instance
 
@@ -103,7 +104,7 @@ class SelectedInstance:
         """Record the outcome. An exception counts as a failure of the instance."""
         if isinstance(error, Exception):
             self._error = repr(error)
-        with self._endpoint.view.lock:
+        with shared_state.lock:
             if error is None or isinstance(error, Exception):
                 self._end()
             elif self._attempt is not None:

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from microos._base import shared_state
 from microos._base.callbacks import do_nothing
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import Outcome, OutcomeWaiter
@@ -79,7 +80,7 @@ class HedgedRequest:
         self._request = request
         self._waiter = waiter
         self._calls = calls
-        self._clock = calls.scheduler
+        self._scheduler = calls.scheduler
         self._is_request_in_flight = True
         self._in_flight: dict[RoutedAttempt, tuple[int, Callable[[], None]]] = {}
         """Maps each hedge in flight to its attempt number and a function that cancels it."""
@@ -118,8 +119,8 @@ class HedgedRequest:
     def _ended(self, hedge: RoutedAttempt, outcome: Outcome) -> None:
         """Process the outcome of one hedge."""
         number, _ = self._in_flight.pop(hedge)
-        now, request = self._clock.now(), self._request
-        with request.endpoint.view.lock:
+        now, request = self._scheduler.now(), self._request
+        with shared_state.lock:
             if not self._waiter.is_settled and not self._defers_to_others(hedge, outcome):
                 request.call.instance = hedge.instance
                 self._waiter.settle(outcome)
@@ -138,7 +139,9 @@ class HedgedRequest:
     def _close(self, hedge: RoutedAttempt, number: int, error: str) -> None:
         hedge.close()
         span = self._request.call.span
-        span._record_attempt(number, hedge.instance.name, self._clock.now() - hedge.since, error)
+        span._record_attempt(
+            number, hedge.instance.name, self._scheduler.now() - hedge.since, error
+        )
 
     def _defers_to_others(self, attempt: RoutedAttempt, outcome: Outcome) -> bool:
         """Return whether to ignore a failure because a concurrent request may still succeed."""
@@ -161,9 +164,9 @@ class HedgedRequest:
         self._is_request_in_flight = False
         if not self._defers_to_others(self._request.attempt, error):
             raise error
-        with self._request.endpoint.view.lock:
-            self._request.attempt.failed(error, self._clock.now())
-        self._waiter = self._clock.waiter()
+        with shared_state.lock:
+            self._request.attempt.failed(error, self._scheduler.now())
+        self._waiter = self._scheduler.waiter()
         return await self._waiter.wait(do_nothing)
 
     def end(self) -> None:

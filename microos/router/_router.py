@@ -15,7 +15,7 @@ from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from microos._base import limits
+from microos._base import limits, shared_state
 from microos._base.handle import Handle, run_inline
 from microos._base.types import is_in_region
 from microos._cluster.calls.outgoing import CallerStreams
@@ -39,7 +39,7 @@ from microos.router._statistics import EndpointStatistics, InstanceStatistics, R
 from microos.router._view import EndpointView, ServiceView
 
 LOCK_TIMEOUT = 0.1
-"""Seconds that a membership change waits for another thread to release a service's view."""
+"""Seconds that a membership change waits for another thread to release the routing state."""
 
 
 class Router(Handle):
@@ -140,7 +140,7 @@ class Router(Handle):
             )
         self._policies[pattern] = policy
         for endpoint in self._endpoints.values():
-            with endpoint.view.lock:
+            with shared_state.lock:
                 endpoint.set_policy(self._policy(endpoint.name))
 
     def _call(
@@ -221,7 +221,7 @@ class Router(Handle):
             http://127.0.0.1:8080/invoices
         """
         endpoint, now = self._endpoint(f"{service}.*"), self._clock.now()
-        with endpoint.view.lock:
+        with shared_state.lock:
             earlier = () if after is None else (*after._earlier, after)
             if after is None:
                 endpoint.view.budget.record_call(now)
@@ -254,7 +254,7 @@ class Router(Handle):
             ValueError: If the name lacks a service or function part.
         """
         found = self._endpoint(endpoint)
-        with found.view.lock:
+        with shared_state.lock:
             return tuple(row.ranked for row in rank(found, self._clock.now()))
 
     def statistics(self) -> RouterStatistics:
@@ -319,14 +319,14 @@ class Router(Handle):
             self._update(view)
 
     def _update(self, view: ServiceView) -> None:
-        # A signal handler that is closing the node may have interrupted the lock's holder.
-        if not view.lock.acquire(timeout=LOCK_TIMEOUT):
+        # Don't stall gossip while a slow signal handler has interrupted the lock's holder.
+        if not shared_state.lock.acquire(timeout=LOCK_TIMEOUT):
             self._clock.call_at(self._clock.now() + 10 * LOCK_TIMEOUT, partial(self._update, view))
             return
         try:
             self._sync(view)
         finally:
-            view.lock.release()
+            shared_state.lock.release()
 
     def _sync(self, view: ServiceView) -> None:
         instances = self._discovery.instances(view.service)
@@ -344,9 +344,12 @@ class Router(Handle):
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        endpoint = self._endpoints.get(name)
-        if endpoint is not None:
-            return endpoint
+        endpoint = self._endpoints.get(name) or self._create_endpoint(name)
+        if not endpoint.view.was_known:
+            endpoint.view.reason = self._kernel.readiness.reason()
+        return endpoint
+
+    def _create_endpoint(self, name: str) -> EndpointView:
         service, _, function = name.rpartition(".")
         if not service or not function:
             raise ValueError(f"{name!r} is not a valid endpoint name; use SERVICE.FUNCTION")
@@ -356,7 +359,6 @@ class Router(Handle):
             view = self._services[service] = ServiceView(
                 service, self._kernel.node_id, self._random
             )
-            view.reason = self._kernel.readiness.reason
             view.was_known = service in self._known
             view.services = self._known
             view.balancer.on_failing = partial(
@@ -395,12 +397,12 @@ class Router(Handle):
         assert len(self._known) <= limits.ROUTER_SERVICES
         assert sum(len(view.endpoints) for view in self._services.values()) == len(self._endpoints)
         for view in self._services.values():
-            with view.lock:
+            with shared_state.lock:
                 view.check()
 
 
 def _instances(view: ServiceView, now: float) -> list[InstanceStatistics]:
-    with view.lock:
+    with shared_state.lock:
         return [
             InstanceStatistics(
                 service=view.service,

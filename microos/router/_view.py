@@ -12,12 +12,12 @@ were implemented as ordinary middleware, it wouldn't see timeouts imposed by out
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from threading import RLock
 from types import MappingProxyType
 from typing import NamedTuple
 
 import msgspec
 
+from microos._base import shared_state
 from microos._base.types import RandomSource, is_in_region
 from microos.discovery._discovery import Instance
 from microos.errors import (
@@ -91,8 +91,6 @@ class ServiceView:
 
     def __init__(self, service: str, caller: str, random: RandomSource) -> None:
         self.service = service
-        self.lock = RLock()
-        """Guards this view and its endpoints, which all of the node's data paths share."""
         self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
@@ -105,7 +103,7 @@ class ServiceView:
         """Whether we have ever seen an instance of the service."""
         self.services: Collection[str] = ()
         """The names of all services that this node has seen."""
-        self.reason: Callable[[], str] = str
+        self.reason = ""
         """Returns the reason this node isn't ready, such as not having found a cluster yet."""
         self.failing: Mapping[str, None] = {}
         """The nodes whose instances several other nodes report as failing."""
@@ -462,7 +460,7 @@ class EndpointView:
                 reason="none_usable",
             )
         advice = (
-            self.view.reason()
+            self.view.reason
             or _suggestion(self.view.service, self.view.services)
             or (
                 "check the service name, and verify that the node hosting the service has joined "
@@ -606,7 +604,7 @@ class RoutedAttempt:
         number, self._number = self._number, 0
         if not number:
             return
-        with self._endpoint.view.lock:
+        with shared_state.lock:
             self._balancer.ended(self._candidate, number)
             if self._permit is not None:
                 self._permit.dropped()

@@ -36,10 +36,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
 from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._base.handle import run_inline
 from microos._base.scheduler import Scheduler
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
@@ -371,6 +373,9 @@ def _bind(
                 failure = boundary.error_for_caller(endpoint, cause)
                 if has_application_errors(failure):
                     await runner.adapter.run_function(partial(capture, failure))
+                if failure.reason == "handler":
+                    # The node's thread logs the failure. Do that before the caller sees its ID.
+                    await clock.in_node(run_inline(do_nothing))
                 raise failure  # noqa: B904 - it has its cause
         return HandlerResponse(body, call.reply_metadata) if call.reply_metadata else body
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from microos._base import limits
+from microos._base.hlc import COUNTER_BITS
 from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, PINGS_MAX
 from microos.errors import UncertainError
 from microos.settings import Settings
@@ -147,3 +148,21 @@ def test_a_stopping_node_responds_to_every_call_on_its_data_connections(seed: in
         assert connection.reads >= 20
 
     run(scenario, seed=seed)
+
+
+def test_weak_writes_supersede_all_earlier_writes_of_the_process() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.kv._wait_ready()
+        counts, driver = node.kv.bucket("counts", int), node.kv._driver
+        await counts.put("a", 0)
+        _, path = driver._coordinators()
+        # As if the path had just written to the other replicas, and this node's hadn't heard yet.
+        assert path._core is not None
+        earlier = driver.latest_timestamp() + (3_600_000 << COUNTER_BITS)
+        path._core.stamps.observe(earlier, node._kernel.runtime.clock.now())
+
+        assert await counts.put("a", 1, consistency="one") >> 64 > earlier
+
+    run_cluster(scenario, 3, data_paths=True)

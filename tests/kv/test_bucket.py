@@ -104,7 +104,7 @@ class Local:
                 results.append(error)
         return results
 
-    def in_caller(self, method: Callable[..., Any], *arguments: Any, weak: bool = False) -> Any:
+    def run_on_path(self, method: Callable[..., Any], *arguments: Any, **_: bool) -> Any:
         if method.__qualname__.startswith("StoreCoordinator."):
             return getattr(self, method.__name__)(*arguments)
         return method(self, *arguments)

@@ -13,6 +13,7 @@ import pytest
 
 import microos
 from microos import blocking
+from microos._base import shared_state
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.data_paths import data_connections
 from tests.proc.processes import eventually
@@ -96,3 +97,11 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
     counts.put("a", -1)
     assert counts.get("a") == -1
     eventually(lambda: len(data_connections(client)) <= 4, "discarded paths are disconnected")
+
+
+def test_a_signal_handler_may_wait_for_the_node_while_it_holds_the_shared_lock(client: Any) -> None:
+    client.call(charge, next(ids))
+
+    with shared_state.lock:  # As if a signal had arrived while a call was being routed.
+        assert client.router.statistics().instances
+        assert shared_state.lock._is_owned()  # type: ignore[attr-defined]

@@ -145,7 +145,7 @@ class HeapStoreDriver(StoreDriver):
 
     def _ring_changed(self) -> None:
         if self._machine.state.revision:
-            self.core.receive(self._machine.moved, self._clock.now())
+            self.core.receive(self._machine.moved, self._scheduler.now())
             self._pump(self.core)
 
     def post(
@@ -156,7 +156,7 @@ class HeapStoreDriver(StoreDriver):
         Raises:
             OverloadedError: If too many operations are in flight.
         """
-        self._callbacks[begin(self.core, self._clock.now())] = done
+        self._callbacks[begin(self.core, self._scheduler.now())] = done
         if self._turn_ns:
             # Mimic a real node, which flushes requests at the end of each event loop turn.
             delay = 1 + self._turns.randrange(self._turn_ns)

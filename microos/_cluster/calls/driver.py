@@ -237,6 +237,7 @@ class CallDriver:
         return peer
 
     _relay: Callable[..., Callable[[], None]]
+    """Like `post`, but through another driver. Subclasses define it along with `_peer_for`."""
 
     def attempt(
         self,

@@ -36,7 +36,7 @@ class HandlerSupervisor:
         nobody: A placeholder peer for handlers that don't belong to a call.
     """
 
-    _clock: Scheduler
+    _scheduler: Scheduler
     _streams: CallStreams
     _pump_soon: Callable[[CallPeer], None]
     _on_error: Callable[[str, Exception], None]
@@ -71,7 +71,7 @@ class HandlerSupervisor:
             peer.scopes[call.id] = None
             if call.flags & STREAMS:
                 # Register the stream now, because the first pull request follows immediately.
-                peer.streams[False, call.id] = ItemSender(call.endpoint, self._clock)
+                peer.streams[False, call.id] = ItemSender(call.endpoint, self._scheduler)
             self.workers.start(self._handle, peer, call, handler)
 
     def start(self, endpoint: str, handler: Handler) -> None:
@@ -98,7 +98,7 @@ class HandlerSupervisor:
         self, scope: Cancellable, peer: CallPeer, call: CallArrived, handler: Handler
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
-        started = self._clock.now()
+        started = self._scheduler.now()
         # If the process was stalled, this task can run before the call's deadline timer fires.
         if call.id in peer.scopes and started < call.deadline:
             if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
@@ -157,7 +157,7 @@ class HandlerSupervisor:
     def _respond(
         self, peer: CallPeer, id: int, result: HandlerResult, running: int, started: float
     ) -> None:
-        took = int((self._clock.now() - started) * 1e6)
+        took = int((self._scheduler.now() - started) * 1e6)
         load = LoadReport(running, took, 1, DRAINING if self.draining else 0)
         if isinstance(result, bytes):
             peer.connection.respond(id, result, load)

@@ -220,6 +220,12 @@ class PathCallDriver(CallDriver):
             or any(peer.has_unsent_responses for peer in peers)
         )
 
+    def close_sockets(self) -> None:
+        """Close the sockets from any thread, provided that no event loop has registered them."""
+        for peer in list(self._attached):
+            assert peer.data is not None
+            peer.data.stream.close()
+
     def close(self) -> None:
         """Fail all outgoing calls, cancel all handlers, and close all connections."""
         self._is_closed = True

@@ -316,6 +316,8 @@ class ThreadPaths:
         for pooled in list(self._pool):
             if pooled.lock.acquire(False):
                 self._discard(pooled)
+            else:  # An exception from a signal handler may have prevented the path's return.
+                pooled.path.calls.close_sockets()
 
 
 def _reraise(source: str, error: Exception) -> None:
