@@ -435,7 +435,7 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
     near_cache_staleness: _Staleness = 2.0
     """The maximum number of seconds for which the near cache may miss another process's write.
-    Writes normally invalidate it within a network round trip, so this bound matters only during
+    Writes normally invalidate it within a network round trip, so this bound is only reached during
     failures. A process that caches keys polls each of their owners four times per interval.
     """
 

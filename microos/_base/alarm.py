@@ -21,6 +21,9 @@ from microos._base.clock import Clock
 EARLY_WAKEUP_WINDOW = 0.02
 """A timer that would fire spuriously within this many seconds is rescheduled immediately."""
 
+STALL_THRESHOLD = 0.02
+"""A timer that fires this many seconds late indicates that its event loop was blocked."""
+
 
 class Alarm:
     """Calls `wake` whenever the clock reaches `deadline()`."""
@@ -54,12 +57,23 @@ class Alarm:
 
 
 class TimerAlarm(Alarm):
-    """An alarm that uses the clock's timers instead of a task, so that it works without trio."""
+    """An alarm that uses the clock's timers instead of a task, so that it works without trio.
+
+    Args:
+        catch_up_max: If the timer fires late because the event loop was blocked, `wake` is delayed
+            by as long again, up to this many seconds. The responses that are waiting in their
+            sockets are then processed before any deadline expires.
+    """
 
     def __init__(
-        self, clock: Clock, deadline: Callable[[], float], wake: Callable[[], None]
+        self,
+        clock: Clock,
+        deadline: Callable[[], float],
+        wake: Callable[[], None],
+        catch_up_max: float = 0.0,
     ) -> None:
         super().__init__(clock, deadline, wake)
+        self._catch_up_max = catch_up_max
         self._armed = inf
         self._cancel: Callable[[], None] = do_nothing
 
@@ -71,12 +85,20 @@ class TimerAlarm(Alarm):
         if at < self._armed:
             self._cancel()
             self._armed = at
-            self._cancel = self._clock.call_at(at, self._ring)
+            self._cancel = self._clock.call_at(at, self._on_timer)
 
     def stop(self) -> None:
         """Cancel the timer permanently."""
         self._cancel()
         self._armed = -inf
+
+    def _on_timer(self) -> None:
+        now = self._clock.now()
+        if self._catch_up_max and now > self._armed + STALL_THRESHOLD:
+            delay, self._armed = min(now - self._armed, self._catch_up_max), -inf
+            self._cancel = self._clock.call_at(now + delay, self._ring)
+        else:
+            self._ring()
 
     def _ring(self) -> None:
         self._armed = inf

@@ -25,3 +25,9 @@ def require_count(argument: str, value: object) -> None:
         raise TypeError(f"{argument} must be an integer, got {type(value).__name__} {value!r}")
     if value < 0:
         raise ValueError(f"{argument} must be non-negative, got {value}")
+
+
+def require_bool(argument: str, value: object) -> None:
+    """Raise a `TypeError` that names the argument if `value` is neither True nor False."""
+    if not isinstance(value, bool):
+        raise TypeError(f"{argument} must be True or False, got {value!r}")

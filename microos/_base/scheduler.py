@@ -68,6 +68,8 @@ class Scheduler(Clock, Protocol):
     """An event loop, on the node's clock. Unless noted, use it only from the loop's own thread."""
 
     waiter: Callable[[], Waiter[Any]]
+    catch_up_max: float
+    """Seconds allowed for pending I/O after the application has blocked the loop (`TimerAlarm`)."""
 
     @property
     def is_closed(self) -> bool:
@@ -170,6 +172,8 @@ class TrioTask:
 
 class TrioScheduler:
     """Schedules work in the node's own event loop, while `run` is active."""
+
+    catch_up_max = 0.0
 
     def __init__(self, clock: Clock) -> None:
         self.now, self.timer, self.wall = clock.now, clock.timer, clock.wall

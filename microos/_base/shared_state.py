@@ -7,9 +7,11 @@ and never across an `await`, so under the GIL a single lock per process costs no
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from threading import RLock
+from typing import TypeVar
+
+T = TypeVar("T")
 
 lock = RLock()
 """Reentrant, because a signal handler may use the node while the main thread holds the lock."""
@@ -17,20 +19,18 @@ lock = RLock()
 os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release)
 
 
-@contextmanager
-def unlocked() -> Iterator[None]:
-    """Release the lock, if this thread holds it, while waiting for the node's thread.
+is_held: Callable[[], bool] = lock._is_owned  # type: ignore[attr-defined]
+"""Returns whether this thread holds the lock, which only a signal handler can observe."""
 
-    Only a signal handler can be in that position, for example if it closes the node. Waiting with
-    the lock held would deadlock.
-    """
+
+def wait_unlocked(wait: Callable[..., T], **options: object) -> T:
+    """Call a function that waits for the node's thread, which may be waiting for the lock."""
     depth = 0
-    with suppress(RuntimeError):
-        while True:
-            lock.release()
-            depth += 1
+    while is_held():
+        lock.release()
+        depth += 1
     try:
-        yield
+        return wait(**options)
     finally:
         for _ in range(depth):
             lock.acquire()

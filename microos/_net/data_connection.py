@@ -58,17 +58,20 @@ LOOP_ENDPOINTS_MAX = 200
 CHECK_INTERVAL = 5.0
 """Seconds between checks for stalled, unresponsive and idle connections."""
 
+FINAL_READS_MAX = 256
+"""Enough reads to empty a socket's buffer, but not to follow a peer that keeps sending."""
+
 PINGS_MAX = 2
 """The number of unanswered pings after which new calls avoid a connection.
 
 A middlebox may be blackholing it. Its calls aren't failed, because the peer may just be busy.
 """
 
-PING = encode(ClockRequest(0))
-"""Any `RpcConnection` responds to this. Pings also keep a NAT mapping alive during a long call."""
+PING = wire.pack_frame(Channel.RPC, encode(ClockRequest(0)))
+"""Any `RpcConnection` responds to this. Pings also keep NAT mappings and proxies from timing out."""
 
 IDLE_AFTER = 180.0
-"""Seconds after which an unused connection is closed, before a NAT gateway silently drops it."""
+"""Seconds after which an unused connection is closed."""
 
 
 class DataConnectionUser(Protocol):
@@ -109,7 +112,8 @@ class DataConnection:
         self.is_closed = False
         """Set from any thread to stop delivering frames, even before the socket is closed."""
         self.reads = 0
-        self.awaits_response = False
+        self.is_used = False
+        """Whether a frame has been sent since the node's thread last reset this flag."""
         self.transport: StreamTransport | None = None
         self.on_frames: Callable[[list[bytes]], None] = do_nothing
         """Raising `RemoteProtocolError` from this callback closes the connection."""
@@ -135,17 +139,20 @@ class DataConnection:
     def send(self, bodies: Sequence[bytes]) -> None:
         transport = self.transport
         if transport is not None:
-            self.awaits_response = True
+            self.is_used = True
             transport.write(b"".join(wire.pack_frames(_RPC, bodies)))
             if transport.is_backlogged and transport.backlog > limits.LINK_BULK_BYTES:
                 self.close()  # Only a peer that ignores flow control can cause such a backlog.
+
+    def ping(self) -> None:
+        if self.transport is not None and not self.transport.is_backlogged:
+            self.transport.write(PING)
 
     def data_received(self, data: bytes) -> None:
         if self.is_closed:
             self.close()
             return
         self.reads += 1
-        self.awaits_response = False
         try:
             bodies = []
             for channel, body in self._reader.feed(data):
@@ -159,8 +166,9 @@ class DataConnection:
 
     def finish(self) -> None:
         """Deliver the responses that have already arrived, and close the connection."""
-        if self.transport is not None:
-            self.transport.poll()
+        for _ in range(FINAL_READS_MAX):
+            if self.transport is None or not self.transport.poll():
+                break
         self.close()
 
     def close(self) -> None:
@@ -178,12 +186,13 @@ class DataConnection:
 _RPC = Channel.RPC  # Looking up an enum member costs as much as the rest of the loop.
 
 
-class ReadActivity(msgspec.Struct):
-    """When a connection's number of reads last changed, and how often it was pinged since."""
+class ConnectionActivity(msgspec.Struct):
+    """What the node's thread saw when it last checked a connection."""
 
-    reads: int
-    read_at: float
+    used_at: float
+    reads: int = 0
     pings: int = 0
+    """The number of pings since `reads` last changed."""
 
 
 class LinkTable(Protocol):
@@ -211,7 +220,7 @@ class DataConnections:
         """Serves inbound connections in the node's thread. If None, they are rejected."""
         self.loop_server: DataConnectionUser | None = None
         """Serves the inbound connections that are opened for one of its `loop_endpoints`."""
-        self._open: dict[DataConnection, ReadActivity] = {}
+        self._open: dict[DataConnection, ConnectionActivity] = {}
         self._is_check_scheduled = False
 
     def __len__(self) -> int:
@@ -257,7 +266,7 @@ class DataConnections:
         """Hand an authenticated connection to its server, or return the frame that rejects it."""
         server = self.server
         loop_endpoints: tuple[str, ...] = ()
-        if self.loop_server is not None:
+        if self.loop_server is not None and not self.loop_server.scheduler.is_closed:
             loop_endpoints = tuple(self.loop_server.loop_endpoints)[:LOOP_ENDPOINTS_MAX]
             server = self.loop_server if endpoint in loop_endpoints else server
         if server is None or not self._may_add(hello):
@@ -274,6 +283,7 @@ class DataConnections:
         return (
             len(self._open) < limits.DATA_CONNECTIONS_MAX
             and with_node < limits.DATA_CONNECTIONS_PER_PEER
+            and self._links.network.has_spare_descriptors()
         )
 
     def _may_add(self, hello: Hello) -> bool:
@@ -286,7 +296,7 @@ class DataConnections:
         connection = DataConnection(
             handshake, hello, scheduler, inbound=inbound, on_closed=self._remove
         )
-        self._open[connection] = ReadActivity(0, self._clock.now())
+        self._open[connection] = ConnectionActivity(self._clock.now())
         self._links.counters["links.data_accepted" if inbound else "links.data_dialed"] += 1
         self._schedule_check()
         return connection
@@ -334,18 +344,19 @@ class DataConnections:
     def _check(self) -> None:
         now = self._clock.now()
         for connection, activity in list(self._open.items()):
-            if connection.reads != activity.reads:
-                self._open[connection] = ReadActivity(connection.reads, now)
+            if connection.is_used or connection.has_calls():
+                connection.is_used, activity.used_at = False, now
+            if connection.scheduler.is_closed:  # The application closed its loop, but not the node.
+                connection.stream.close()
+                self._remove(connection)
+            elif connection.reads != activity.reads:
+                activity.reads, activity.pings = connection.reads, 0
             elif connection.stream.is_stalled():
                 self._close(connection)
-            elif connection.inbound:
-                pass  # Only the dialer can stop using a connection without failing a call.
-            elif connection.awaits_response or connection.has_calls():
-                if activity.pings == PINGS_MAX:
+            elif not connection.inbound:  # Only the dialer can retire it without failing a call.
+                if activity.pings >= PINGS_MAX or now >= activity.used_at + IDLE_AFTER:
                     self._retire(connection)
                 activity.pings += 1
-                connection.scheduler.call_threadsafe(partial(connection.send, [PING]))
-            elif now >= activity.read_at + IDLE_AFTER:
-                self._retire(connection)
+                connection.scheduler.call_threadsafe(connection.ping)
         self._is_check_scheduled = False
         self._schedule_check()

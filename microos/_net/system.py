@@ -263,6 +263,16 @@ class LocalListener(SystemListener):
 class SystemNetwork:
     """Creates real sockets."""
 
+    def has_spare_descriptors(self) -> bool:
+        try:
+            with socket.socket() as probe:
+                # Leave half of the budget to links and to the application.
+                return not _exceeds_descriptor_budget(2 * probe.fileno())
+        except OSError as error:
+            if error.errno is None:
+                raise
+            return False
+
     async def udp(self, address: Address) -> SystemUdp:
         await trio.lowlevel.checkpoint()
         with _new_socket(address, socket.SOCK_DGRAM) as sock:

@@ -29,7 +29,7 @@ class Selector(Protocol):
     def watch(
         self,
         descriptor: int,
-        on_readable: Callable[[], None] | None,
+        on_readable: Callable[[], object] | None,
         on_writable: Callable[[], None] | None,
     ) -> None:
         """Replace the callbacks of a file descriptor."""
@@ -70,8 +70,9 @@ class StreamTransport:
     def _wait_writable(self) -> None:
         raise NotImplementedError
 
-    def poll(self) -> None:
-        """Deliver any data that has already arrived."""
+    def poll(self) -> bool:
+        """Deliver some of the data that has already arrived, and return whether there was any."""
+        return False
 
     def close(self) -> None:
         raise NotImplementedError
@@ -128,12 +129,13 @@ class SelectorTransport(StreamTransport):
         self._selector = selector
         selector.watch(self._descriptor, self.poll, None)
 
-    def poll(self) -> None:
+    def poll(self) -> bool:
         data = self._socket.receive_nowait(self._listener.read_size)
         if data:
             self._listener.data_received(data)
         elif data is not None:
             self._listener.connection_lost()
+        return bool(data)
 
     def _wait_writable(self) -> None:
         self._selector.watch(self._descriptor, self.poll, self._flush)

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
 
-from microos._base.arguments import require_seconds
+from microos._base.arguments import require_bool, require_seconds
 from microos._base.exceptions import importable_name
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
@@ -165,6 +165,8 @@ def cached(
         require_seconds(argument, value)
         if not value > 0.0:
             raise ValueError(f"{argument} must be positive, got {value!r}")
+
+    require_bool("near_cache", near_cache)
 
     def decorate(function: Callable[..., Any], /) -> Any:
         results = _CachedResults(function, name, ttl, timeout, near_cache)

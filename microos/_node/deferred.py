@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from threading import RLock  # det: only guards imports
+from threading import RLock
 from typing import Any, TypeVar
 
 T = TypeVar("T")

@@ -224,7 +224,7 @@ class Portal:
                     self._token.run_sync_soon(self._begin)
             except trio.RunFinishedError:
                 self.close()
-            except KeyboardInterrupt:
+            except BaseException:  # Raised by a signal handler.
                 self._is_woken = False  # Otherwise, later requests would never wake the node.
                 raise
 

@@ -258,9 +258,7 @@ class BlockingFrontEnd(FrontEnd):
         if job is not None:
             job.begin(request)
         try:
-            with shared_state.unlocked():
-                has_ended = ended.acquire(timeout=timeout)
-            if not has_ended:
+            if not shared_state.wait_unlocked(ended.acquire, timeout=timeout):
                 raise UnavailableError(
                     f"the node's event loop is blocked and did not respond within {timeout:g} s; "
                     "check the node's log for details"
@@ -417,8 +415,7 @@ class ThreadBlock(HeldBlock):
             return  # This is a forked child, and the node's thread only exists in the parent.
         self._begin_exit()
         try:
-            with shared_state.unlocked():
-                self._updates.get()
+            shared_state.wait_unlocked(self._updates.get)
         except BaseException as interruption:  # Raised by a signal handler.
             if self._abort is not None:
                 self._abort(self._value)

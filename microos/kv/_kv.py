@@ -6,7 +6,7 @@ from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
-from microos._base.arguments import require_seconds
+from microos._base.arguments import require_bool, require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
@@ -175,6 +175,7 @@ class Kv(Handle):
                 f"bucket {name!r}: durable=True cannot be combined with evict=True because "
                 "durable buckets do not support eviction"
             )
+        require_bool("near_cache", near_cache)
         if near_cache and (durable or consistency == "one"):
             other = "durable=True" if durable else "consistency='one'"
             raise ValueError(

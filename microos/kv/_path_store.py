@@ -56,12 +56,13 @@ class PathStore(StoreCoordinator):
         self, path: DataPath, driver: NodeStore, node: ReplicaOwner, writer: bytes
     ) -> None:
         super().__init__(path.calls, driver.recorder, driver.durations, path.on_error)
-        self._path = path
         self._driver = driver
         self._node_id = node.node_id
         self._me = ReplicaOwner(NodeId(node.node_id[: -2 * WRITER_BYTES] + writer.hex()), node.boot)
         self._view: StoreView | None = None
-        self._alarm = TimerAlarm(path.scheduler, self._deadline, self._wake)
+        self._alarm = TimerAlarm(
+            path.scheduler, self._deadline, self._wake, path.scheduler.catch_up_max
+        )
         self._is_closed = False
         path.on_close.append(self._close)
 
@@ -101,7 +102,6 @@ class PathStore(StoreCoordinator):
 
     def _wake(self) -> None:
         assert self._core is not None
-        self._path.calls.poll()
         self._core.wake(self._scheduler.now())
         self._pump(self._core)
 

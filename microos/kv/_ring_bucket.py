@@ -11,7 +11,7 @@ from microos._base.handle import Executor, in_caller, in_node, run_inline
 from microos._base.types import Version
 from microos._cluster.combiner import CONTENDED
 from microos._security.access import Authorizer
-from microos.errors import MicroosError, RejectedError
+from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket, BucketOptions, batches
 from microos.kv._coordinator import StoreCoordinator
 from microos.kv._driver import StoreDriver
@@ -309,6 +309,12 @@ class RingBucket(Bucket[T]):
                 raise
             kind = TypeError if error.reason == OVERFLOW else RejectedError
             raise kind(f"bucket {self.name!r}, key {key!r}: {error}") from None
+        except UncertainError as error:
+            raise UncertainError(
+                f"bucket {self.name!r}, key {key!r}: the increment was sent but not confirmed, so "
+                "it may or may not have been applied; a retry may count it twice",
+                reason=error.reason,
+            ) from error
         finally:
             self._invalidate((encoded_key,))
         assert isinstance(counter, CounterValue)

@@ -83,9 +83,10 @@ class IncrementWrite(ConditionalWrite, eq=False, kw_only=True):
         increment = self.increment
         try:
             self._total = increment.amount + (_decode_integer(value_of(before)) if before else 0)
-        except DECODE_ERRORS:
+        except DECODE_ERRORS as error:
             raise RejectedError(
-                "the stored value is not a valid int; open the bucket with a compatible value type",
+                f"the stored value is not a valid int: {error}; open the bucket with a compatible "
+                "value type",
                 reason=NOT_AN_INTEGER,
             ) from None
         if self._total not in COUNTER_RANGE:

@@ -58,12 +58,12 @@ PlacementTable = tuple[tuple[int, ...], ...]
 """For each slot, its owners in order of preference, as indexes into the sorted member list."""
 
 
-@functools.cache  # det: a constant
+@functools.cache
 def _slot_names() -> tuple[bytes, ...]:
     return tuple(slot.to_bytes(4, "little") for slot in range(SLOTS))
 
 
-@functools.cache  # det: a constant
+@functools.cache
 def _slot_order() -> tuple[int, ...]:
     """Return the pseudorandom order in which slots are assigned their owners."""
     return tuple(sorted(range(SLOTS), key=lambda slot: (xxh3(_slot_names()[slot], SEED), slot)))

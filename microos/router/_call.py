@@ -271,6 +271,9 @@ class CallDispatcher:
                     )
                 if delay is None:
                     raise retry_state.final_error(error)  # noqa: B904
+            except BaseException:
+                attempt.close()  # A signal handler may have raised outside `_attempt`'s own `try`.
+                raise
             endpoint.retries += 1
             if delay > 0.0:
                 await self._scheduler.sleep_until(now + delay)

@@ -222,14 +222,14 @@ class LoadBalancer:
         if not candidate.in_flight:
             candidate.oldest_at = now
         candidate.calls[self._number] = (now, averages)
-        candidate.in_flight += 1
+        candidate.in_flight = len(candidate.calls)
         return self._number
 
     def ended(self, candidate: Candidate, number: int) -> None:
         """Record that a call has ended, whatever its outcome."""
         calls = candidate.calls
-        del calls[number]
-        candidate.in_flight -= 1
+        calls.pop(number, None)
+        candidate.in_flight = len(calls)
         candidate.oldest_at = next(iter(calls.values()))[0] if calls else math.inf
 
     def record_response(

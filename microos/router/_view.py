@@ -31,7 +31,7 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._breaker import NO_PENALTIES, CircuitPermit, EndpointCircuits
+from microos.router._breaker import NO_PENALTIES, EndpointCircuits
 from microos.router._budget import RetryBudget
 from microos.router._pick import SMOOTHING_MEAN, Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
@@ -104,7 +104,7 @@ class ServiceView:
         self.services: Collection[str] = ()
         """The names of all services that this node has seen."""
         self.reason = ""
-        """Returns the reason this node isn't ready, such as not having found a cluster yet."""
+        """Why this node isn't ready, such as not having found a cluster yet."""
         self.failing: Mapping[str, None] = {}
         """The nodes whose instances several other nodes report as failing."""
         self.zone = ""
@@ -521,12 +521,10 @@ class RoutedAttempt:
         self.node_id = candidate.node_id
         self.instance = endpoint.view.instances[candidate.node_id]
         self.since = now
-        self._number = self._balancer.sent(candidate, endpoint.averages, now)
         circuits = endpoint.circuits
-        self._permit: CircuitPermit | None = (
-            None if circuits is None else circuits.begin(candidate.node_id, now)
-        )
+        self._permit = None if circuits is None else circuits.begin(candidate.node_id, now)
         self._is_settled = False
+        self._number = self._balancer.sent(candidate, endpoint.averages, now)
 
     @property
     def is_orphaned(self) -> bool:
@@ -601,11 +599,11 @@ class RoutedAttempt:
 
     def close(self) -> None:
         """Release the attempt's in-flight count and circuit permit. This method is idempotent."""
-        number, self._number = self._number, 0
-        if not number:
+        if not self._number:
             return
         with shared_state.lock:
-            self._balancer.ended(self._candidate, number)
+            self._balancer.ended(self._candidate, self._number)
+            self._number = 0
             if self._permit is not None:
                 self._permit.dropped()
 

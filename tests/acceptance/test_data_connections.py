@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base import limits
 from microos._base.hlc import COUNTER_BITS
 from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, PINGS_MAX
 from microos.errors import UncertainError
 from microos.settings import Settings
+from microos.testing._sim.memory_network import MemoryHost
 from tests.acceptance.work import ONCE, Work, hang
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -43,10 +43,13 @@ def run(scenario: Callable[[Cluster, Work], Awaitable[None]], **options: Any) ->
     run_cluster(connected, 3, services=work, data_paths=True, **options)
 
 
-def test_calls_use_the_link_while_no_data_connection_is_allowed(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("short_of_descriptors", ["n0", "n1"])
+def test_calls_use_the_link_while_either_side_cannot_afford_a_data_connection(
+    short_of_descriptors: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "DATA_CONNECTIONS_PER_PEER", 0)
+    monkeypatch.setattr(
+        MemoryHost, "has_spare_descriptors", lambda host: host.name != short_of_descriptors
+    )
 
     async def scenario(cluster: Cluster, work: Work) -> None:
         for id in range(1, 50):
@@ -123,6 +126,7 @@ def test_a_connection_is_kept_alive_during_a_slow_call_and_closes_when_idle() ->
         await cluster[CALLER].call(ONCE, 2)
         await cluster.sleep(IDLE_AFTER / 2)
         assert len(connections(cluster, CALLER)) == len(connections(cluster, SERVER)) == 1
+        assert first.reads >= 4 + IDLE_AFTER / 2 / (3 * CHECK_INTERVAL), "idle ones are pinged too"
         await cluster.sleep(IDLE_AFTER / 2 + 3 * CHECK_INTERVAL)
         assert connections(cluster, CALLER) == connections(cluster, SERVER) == []
 

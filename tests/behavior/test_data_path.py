@@ -108,9 +108,9 @@ async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app
     shop, has_run = microos.Service("shop"), threading.Event()
 
     @shop.rpc
-    def price(item: str) -> int:
+    def price(item: str) -> bytes:
         has_run.set()
-        return 995
+        return bytes(1_000_000)
 
     await app.open(shop)
     node = await app.open()
@@ -124,7 +124,7 @@ async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app
 
     result, _ = await app.gather(partial(node.call, price, "book", timeout=2.0), block_loop)
 
-    assert result == 995
+    assert result == bytes(1_000_000)
 
 
 async def test_a_stopping_node_finishes_the_calls_on_its_data_connections(app: App) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ import pytest
 import microos
 from microos import blocking
 from microos._base import shared_state
+from microos._portal.proxy import handle_of
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.data_paths import data_connections
 from tests.proc.processes import eventually
@@ -86,7 +88,7 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
         operation()
         return sum(connection.reads for connection in data_connections(client)) > before
 
-    for step in count(1, 3):
+    for step in count(1, 2):
         eventually(is_connected, "operations use a data connection")
         if not interrupt_at(step, kind(), operation):
             break
@@ -97,6 +99,11 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
     counts.put("a", -1)
     assert counts.get("a") == -1
     eventually(lambda: len(data_connections(client)) <= 4, "discarded paths are disconnected")
+    gc.collect()
+    assert not any(each.in_flight for each in client.router.statistics().instances)
+    [pool] = handle_of(client)._kernel.paths._threads
+    counts.get("a")
+    eventually(lambda: not any(each._claims for each in pool._pool), "no path is left claimed")
 
 
 def test_a_signal_handler_may_wait_for_the_node_while_it_holds_the_shared_lock(client: Any) -> None:
@@ -104,4 +111,5 @@ def test_a_signal_handler_may_wait_for_the_node_while_it_holds_the_shared_lock(c
 
     with shared_state.lock:  # As if a signal had arrived while a call was being routed.
         assert client.router.statistics().instances
-        assert shared_state.lock._is_owned()  # type: ignore[attr-defined]
+        assert client.call(charge, id := next(ids)) == id
+        assert shared_state.is_held()

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from microos._base.clock import SystemClock
+from microos._base.scheduler import TrioScheduler
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._portal.proxy import SameLoopAdapter
@@ -62,7 +63,7 @@ class Node:
             observe=self._observe,
             entropy=lambda count: next(self.entropy).to_bytes(count, "big"),
             middleware=middleware,
-            clock=SystemClock(),
+            clock=TrioScheduler(SystemClock()),
             settings=RpcSettings(remote_traceback=remote_traceback),
             access=Authorizer("", lambda denial: None),
         )

@@ -73,7 +73,9 @@ class PathCallDriver(CallDriver):
         super().__init__(
             scheduler=scheduler, send=lambda *_: 0, on_error=on_error, name_of=node.name_of
         )
-        self._alarm: TimerAlarm = TimerAlarm(scheduler, lambda: self._next, self._wake)
+        self._alarm: TimerAlarm = TimerAlarm(
+            scheduler, lambda: self._next, self._wake, scheduler.catch_up_max
+        )
         self._attempt_streaming = self._stream_or_relay
         self._arriving = node._arriving  # The limit applies to the whole node.
         self._node = node
@@ -189,20 +191,6 @@ class PathCallDriver(CallDriver):
             known.to_loop = self.attach(data)
         else:
             known.to_node = self.attach(data)
-
-    def poll(self) -> None:
-        """Process the responses that have already arrived.
-
-        Call this before acting on a timeout, because the application may have blocked the event
-        loop while a response was waiting in its socket.
-        """
-        for peer in list(self._attached):
-            if peer.waiting and peer.data is not None and peer.data.transport is not None:
-                peer.data.transport.poll()
-
-    def _wake(self) -> None:
-        self.poll()
-        super()._wake()
 
     @property
     def has_outgoing_calls(self) -> bool:

@@ -107,6 +107,8 @@ class AsyncioTask(AsyncioCancelScope):
 class AsyncioScheduler(ForeignScheduler):
     """A `TaskScheduler` and `Selector` for an asyncio event loop, which also runs RPC handlers."""
 
+    catch_up_max = 1.0
+
     def __init__(self, loop: asyncio.AbstractEventLoop, portal: Portal, clock: Clock) -> None:
         super().__init__(portal, clock)
         self._loop = loop
@@ -144,7 +146,7 @@ class AsyncioScheduler(ForeignScheduler):
     def watch(
         self,
         descriptor: int,
-        on_readable: Callable[[], None] | None,
+        on_readable: Callable[[], object] | None,
         on_writable: Callable[[], None] | None,
     ) -> None:
         loop = self._loop

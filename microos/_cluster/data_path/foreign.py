@@ -17,6 +17,7 @@ class ForeignScheduler:
     """The base of the schedulers that run outside the node's thread. See `Scheduler`."""
 
     waiter: Callable[[], Waiter[Any]]
+    catch_up_max = 0.0
 
     def __init__(self, portal: Portal, clock: Clock) -> None:
         self._portal = portal

@@ -52,6 +52,7 @@ class DataPaths:
         self._local = local
         self._tasks = tasks
         self.on_error = tasks.portal.marshal(telemetry.internal_error)
+        self.can_grow = local.runtime.network.has_spare_descriptors
         self._calls = calls
         self._links = links
         self._is_closed = False

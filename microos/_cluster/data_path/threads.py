@@ -11,9 +11,8 @@ in this way is discarded, so that no other operation depends on its state.
 
 from __future__ import annotations
 
-import os
 import select
-import threading
+import socket
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -21,12 +20,14 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NoReturn, Protocol, TypeVar
-from weakref import finalize
+from weakref import ref
 
 import trio
 
-from microos._base import limits
+from microos._base import limits, shared_state
+from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
+from microos._base.forks import close_in_children
 from microos._base.handle import in_node
 from microos._base.scheduler import Scheduler, Waiter
 from microos._cluster.data_path.calls import DataPath
@@ -84,11 +85,11 @@ class BlockingScheduler(ForeignScheduler):
         self._poll = select.poll()
         self._readers: dict[int, Callable[[], object]] = {}
         self._writers: dict[int, Callable[[], object]] = {}
-        reader, self._wakeup = os.pipe()
-        finalize(self, os.close, reader)
-        finalize(self, os.close, self._wakeup)
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        for end in (self._wakeup_reader, self._wakeup_writer):
+            close_in_children(end, socket.socket.close)
         self._is_woken = False
-        self.watch(reader, partial(self._on_wakeup, reader), None)
+        self.watch(self._wakeup_reader.fileno(), self._on_wakeup, None)
 
     @property
     def has_work(self) -> bool:
@@ -102,18 +103,21 @@ class BlockingScheduler(ForeignScheduler):
             return
         if not self._is_woken:
             self._is_woken = True
-            os.write(self._wakeup, b"\0")
+            with suppress(OSError):  # The scheduler has just been closed.
+                self._wakeup_writer.send(b"\0")
         self._on_work()
 
     def close(self) -> None:
         """Call the scheduled functions now and in the future, because no thread will poll again."""
         self.is_closed = True
+        self._wakeup_reader.close()
+        self._wakeup_writer.close()
         with suppress(IndexError):
             while True:
                 self._soon.popleft()()
 
-    def _on_wakeup(self, reader: int) -> None:
-        os.read(reader, 64)
+    def _on_wakeup(self) -> None:
+        self._wakeup_reader.recv(64)
         self._is_woken = False
 
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
@@ -127,13 +131,13 @@ class BlockingScheduler(ForeignScheduler):
     def watch(
         self,
         descriptor: int,
-        on_readable: Callable[[], None] | None,
+        on_readable: Callable[[], object] | None,
         on_writable: Callable[[], None] | None,
     ) -> None:
         self._writers.pop(descriptor, None)
         if on_readable is None:
-            del self._readers[descriptor]
-            self._poll.unregister(descriptor)
+            if self._readers.pop(descriptor, None) is not None:
+                self._poll.unregister(descriptor)
             return
         self._readers[descriptor] = on_readable
         if on_writable is not None:
@@ -168,6 +172,7 @@ class PathRegistry(Protocol):
 
     open: dict[DataPath, None]
     on_error: Callable[..., None]
+    can_grow: Callable[[], bool]
 
     def open_path(
         self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]
@@ -175,31 +180,45 @@ class PathRegistry(Protocol):
 
 
 class PooledPath:
-    """A data path that belongs to whichever thread holds its lock."""
+    """A data path that belongs to one holder at a time."""
 
     def __init__(self, paths: PathRegistry, scheduler: BlockingScheduler) -> None:
         self.scheduler = scheduler
         # The error may come from a signal handler, so it must reach the application.
         self.path = paths.open_path(scheduler, _reraise)
-        self.lock = threading.Lock()
         self.loans = 0
         self.loans_at_last_visit = 0
+        self._claims: dict[None, ref[object]] = {}
+        """The holder. Unlike a lock, this reveals a holder that vanished without releasing it."""
+
+    def claim(self, holder: object) -> bool:
+        """Atomically make `holder` the holder, unless there is one."""
+        claim = ref(holder, do_nothing)  # With a callback, each reference is a new object.
+        return self._claims.setdefault(None, claim) is claim
+
+    def release(self) -> None:
+        self._claims.clear()
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether an exception from a signal handler prevented the path's return."""
+        claim = self._claims.get(None)
+        return claim is not None and claim() is None
 
 
 class PathLoan:
-    """Lets the node's thread cancel an operation that a handler's thread is running."""
+    """One operation's use of a path, which the node's thread can cancel."""
 
-    def __init__(self, pooled: PooledPath) -> None:
-        self._scheduler = pooled.scheduler
-        self.is_active = True
+    scheduler: BlockingScheduler | None = None
 
     def cancel(self) -> None:
-        self._scheduler.call_threadsafe(self._interrupt)
+        if (scheduler := self.scheduler) is not None:
+            scheduler.call_threadsafe(self._interrupt)
 
     cancel_here = cancel
 
     def _interrupt(self) -> None:
-        if self.is_active:
+        if self.scheduler is not None:
             raise _AbandonedError
 
 
@@ -211,7 +230,6 @@ class ThreadPaths:
         self._portal = portal
         self._clock = clock
         self._pool: list[PooledPath] = []
-        self._is_growing = threading.Lock()
         self._is_upkeep_scheduled = False
         self._is_closed = False
 
@@ -219,16 +237,22 @@ class ThreadPaths:
         self, operation: Callable[..., Coroutine[Any, Any, T]], arguments: tuple[Any, ...]
     ) -> T:
         """Run `operation(path, *arguments)` to completion in the calling thread."""
-        job = current_job.get()
-        # The portal reports these two errors.
-        is_usable = not (trio.lowlevel.in_trio_run() or (job is not None and job.is_abandoned))
-        pooled = self._borrow() if is_usable else None
+        job, loan = current_job.get(), PathLoan()
+        # The portal knows how to handle these unusual callers.
+        needs_portal = (
+            trio.lowlevel.in_trio_run()
+            or shared_state.is_held()
+            or (job is not None and job.is_abandoned)
+        )
+        pooled = None if needs_portal else self._borrow(loan)
         if pooled is None:
             return await in_node(operation(None, *arguments))
-        is_intact, loan = False, None
+        is_intact = False
         try:
+            if pooled.loans == pooled.loans_at_last_visit + 1:
+                pooled.scheduler.run_once(0.0)  # Notice connections that closed while it was idle.
             if job is not None:
-                loan = PathLoan(pooled)
+                loan.scheduler = pooled.scheduler
                 job.begin(loan)
             result = await operation(pooled.path, *arguments)
             is_intact = True
@@ -239,51 +263,53 @@ class ThreadPaths:
             is_intact = True
             raise interruption_error(CANCELLED) from None
         finally:
-            if job is not None and loan is not None:
-                loan.is_active = False
+            if job is not None:
+                loan.scheduler = None
                 job.requests.pop(loan, None)
             self._give_back(pooled, is_intact)
         return result
 
-    def _borrow(self) -> PooledPath | None:
+    def _borrow(self, loan: PathLoan) -> PooledPath | None:
         for pooled in self._pool:
-            if pooled.lock.acquire(False):
+            if pooled.claim(loan):
                 pooled.loans += 1
                 return pooled
-        if len(self._pool) >= limits.THREAD_PATHS_MAX or not self._is_growing.acquire(False):
-            return None
-        try:
+        self._schedule_upkeep()  # Some of the paths may be orphaned.
+        with shared_state.lock:
+            if len(self._pool) >= limits.THREAD_PATHS_MAX or not self._paths.can_grow():
+                return None
             scheduler = BlockingScheduler(self._portal, self._clock, self._schedule_upkeep)
             pooled = PooledPath(self._paths, scheduler)
-            pooled.lock.acquire()
-            self._pool.append(pooled)
-        except OSError:
-            return None  # The process has run out of file descriptors.
-        finally:
-            self._is_growing.release()
+            pooled.claim(loan)
+            self._pool = [*self._pool, pooled]
         return pooled
 
     def _give_back(self, pooled: PooledPath, is_intact: bool) -> None:
         if not is_intact or self._is_closed:
             self._discard(pooled)
             return
-        pooled.lock.release()
+        pooled.release()
         if self._is_closed:
-            self.close()  # The node stopped just before the lock was released.
+            self.close()  # The node stopped just before the path was released.
         elif not self._is_upkeep_scheduled:
             self._schedule_upkeep()
 
     def _discard(self, pooled: PooledPath) -> None:
-        """Close a path whose lock is held, and never release that lock."""
-        self._pool.remove(pooled)
-        del self._paths.open[pooled.path]
+        """Close a claimed path, without releasing it."""
         pooled.path.close()
         pooled.scheduler.close()
+        self._paths.open.pop(pooled.path, None)
+        with shared_state.lock:
+            self._pool = [each for each in self._pool if each is not pooled]
 
     def _schedule_upkeep(self) -> None:
         if not self._is_upkeep_scheduled:
-            self._is_upkeep_scheduled = True
-            self._portal.post(self._start_upkeep_timer)
+            try:
+                self._is_upkeep_scheduled = True
+                self._portal.post(self._start_upkeep_timer)
+            except BaseException:
+                self._is_upkeep_scheduled = False
+                raise
 
     def _start_upkeep_timer(self) -> None:
         if not self._is_closed:
@@ -293,11 +319,13 @@ class ThreadPaths:
         """Run the idle paths in the node's thread, and come back while any has work left."""
         self._is_upkeep_scheduled = False
         has_work = False
-        for pooled in list(self._pool):
+        for pooled in self._pool:
             if pooled.loans != pooled.loans_at_last_visit:
                 # The path is in frequent use. Taking it now could make a thread open another one.
                 pooled.loans_at_last_visit, has_work = pooled.loans, True
-            elif pooled.lock.acquire(False):
+            elif pooled.is_orphaned:
+                self._discard(pooled)
+            elif pooled.claim(self):
                 try:
                     pooled.scheduler.run_once(0.0)
                 except Exception as error:
@@ -305,18 +333,17 @@ class ThreadPaths:
                     self._discard(pooled)
                     continue
                 has_work |= pooled.scheduler.has_work or pooled.path.calls.has_outgoing_calls
-                pooled.lock.release()
+                pooled.release()
         if has_work:
-            self._is_upkeep_scheduled = True
-            self._start_upkeep_timer()
+            self._schedule_upkeep()
 
     def close(self) -> None:
         """Close the idle paths. The others are closed when they are returned."""
         self._is_closed = True
-        for pooled in list(self._pool):
-            if pooled.lock.acquire(False):
+        for pooled in self._pool:
+            if pooled.is_orphaned or pooled.claim(self):
                 self._discard(pooled)
-            else:  # An exception from a signal handler may have prevented the path's return.
+            else:  # It may never be returned.
                 pooled.path.calls.close_sockets()
 
 

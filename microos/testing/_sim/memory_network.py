@@ -150,6 +150,9 @@ class MemoryHost:
         """Whether the host crashed silently, and so neither refuses nor resets connections."""
         self.streams: dict[MemoryStream, None] = {}
 
+    def has_spare_descriptors(self) -> bool:
+        return True
+
     async def udp(self, address: Address) -> MemoryUdp:
         await trio.lowlevel.checkpoint()
         self._require_up()
