@@ -68,7 +68,7 @@ A middlebox may be blackholing it. Its calls aren't failed, because the peer may
 """
 
 PING = wire.pack_frame(Channel.RPC, encode(ClockRequest(0)))
-"""Any `RpcConnection` responds to this. Pings also keep NAT mappings and proxies from timing out."""
+"""Any `RpcConnection` responds to this. Pings also keep NAT mappings and proxies alive."""
 
 IDLE_AFTER = 180.0
 """Seconds after which an unused connection is closed."""

@@ -159,6 +159,8 @@ class CallDispatcher:
                 result = await self._run_attempts(call, endpoint, now)
         except BaseException as error:
             failure = error
+            if call._routed is not None:
+                call._routed.close()  # A signal handler may have raised outside `_attempt`'s `try`.
             if isinstance(error, Exception):  # A cancelled call is neither a success nor an error.
                 endpoint.errors += 1
             raise
@@ -271,9 +273,6 @@ class CallDispatcher:
                     )
                 if delay is None:
                     raise retry_state.final_error(error)  # noqa: B904
-            except BaseException:
-                attempt.close()  # A signal handler may have raised outside `_attempt`'s own `try`.
-                raise
             endpoint.retries += 1
             if delay > 0.0:
                 await self._scheduler.sleep_until(now + delay)
@@ -444,7 +443,8 @@ def _route(
     if candidate is None:
         assert retry_state.last is not None
         raise retry_state.final_error(retry_state.last)
-    return RoutedAttempt(endpoint, candidate, now)
+    attempt = call._routed = RoutedAttempt(endpoint, candidate, now)
+    return attempt
 
 
 def _can_fail_over(call: OutgoingCall, endpoint: EndpointView, retry_state: RetryState) -> bool:

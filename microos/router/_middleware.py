@@ -133,6 +133,8 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The call's flag bits, as defined in `rpc/messages.py`."""
     _started: int = 0
     """The number of attempts so far that may have started a handler."""
+    _routed: Any = None
+    """The latest `RoutedAttempt`."""
 
     @property
     def idempotent(self) -> bool:
