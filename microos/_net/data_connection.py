@@ -198,14 +198,16 @@ class ConnectionActivity(msgspec.Struct):
 class LinkTable(Protocol):
     """The part of `LinkManager` that data connections share."""
 
-    me: Callable[[], Hello]
     label: int
     clock: Clock
     network: Network
-    address_of: Callable[[NodeId], Address | None]
     tls_factory: TlsSessionFactory | None
     counters: Counter[str]
 
+    @property
+    def me(self) -> Callable[[], Hello]: ...
+    @property
+    def address_of(self) -> Callable[[NodeId], Address | None]: ...
     def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
 

@@ -73,7 +73,9 @@ def test_closing_a_link_closes_its_data_connections_and_cancels_their_handlers()
             nursery.start_soon(call)
             await cluster.wait_until(lambda: bool(work.runs_of(1)), 1.0)
             closed_at = trio.current_time()
-            cluster[SERVER]._kernel.transport.links.close(cluster[CALLER].id, "revoked")
+            cluster[SERVER]._kernel.transport.links.close(
+                cluster[CALLER]._kernel.node_id, "revoked"
+            )
             assert accepted.is_closed
         assert work.runs_of(1)[0].ended == closed_at
         await cluster.sleep(0.1)

@@ -85,7 +85,7 @@ async def test_concurrent_writers_never_share_a_version_or_lose_an_update(app: A
     counts = (await app.open()).kv.bucket("counts", int)
 
     async def write(number: int) -> list[int]:
-        versions = []
+        versions: list[int] = []
         for value in range(10):
             versions.append(await counts.put("shared", value))
             await counts.put(f"own-{number}", -1, consistency="one")
@@ -128,7 +128,8 @@ async def test_a_response_that_arrived_in_time_survives_a_blocked_event_loop(app
 
 
 async def test_a_stopping_node_finishes_the_calls_on_its_data_connections(app: App) -> None:
-    shop, started, rejections = microos.Service("shop"), [], []
+    shop, started = microos.Service("shop"), []
+    rejections: list[Exception] = []
 
     @shop.rpc
     async def export(size: int) -> bytes:

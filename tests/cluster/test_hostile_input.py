@@ -43,8 +43,7 @@ from microos.event._transient import ENDPOINT as MESSAGES
 from microos.event._transient import MessageEnvelope
 from microos.gossip.messages import AliveUpdate, GossipSender, LinkMessage
 from microos.metrics._history import HistoryQuery as LogQuery
-from microos.raft import bootstrap
-from microos.raft.entry import Configuration, LogCommand, SnapshotMark
+from microos.raft.entry import Configuration, InitialCluster, LogCommand, SnapshotMark
 from microos.raft.messages import InstallSnapshot, Message, ProposeRequest, pack_for_epoch
 from microos.raft.sessions import ExpireSessions
 from microos.ring.core import RingChanged
@@ -132,9 +131,7 @@ def test_only_a_voter_can_end_a_healthy_epoch() -> None:
             await faulty.restore(await faulty.backup())
 
         # It claims to have started the next epoch, with the others as voters.
-        claim = encode(
-            bootstrap.InitialCluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters)
-        )
+        claim = encode(InitialCluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters))
 
         async def confirm(call: IncomingCall) -> bytes:
             return claim

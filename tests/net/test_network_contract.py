@@ -39,6 +39,7 @@ class EncryptedNetwork:
     """A network for which `_connect` adds TLS to both streams."""
 
     def __init__(self, network: Network) -> None:
+        self.has_spare_descriptors = network.has_spare_descriptors
         self.udp = network.udp
         self.dial = network.dial
         self.listen = network.listen

@@ -27,7 +27,7 @@ from microos._net.wire import Channel
 from microos.event._transient import MessageEnvelope
 from microos.gossip.members import GossipMember
 from microos.gossip.messages import DatagramMessage, LinkMessage
-from microos.kv._driver import ENDPOINT as STORE
+from microos.kv._coordinator import ENDPOINT as STORE
 from microos.raft.core import Raft
 from microos.raft.entry import LogCommand
 from microos.raft.messages import Message, pack_for_epoch

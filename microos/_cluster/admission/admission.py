@@ -355,7 +355,7 @@ class AdmissionController:
         # `leader` remains set for a while after the leader stops accepting this node's key.
         log = self._log
         return (
-            log.group.consensus.has_active_leader
+            log.member_group.consensus.has_active_leader
             if log.member_group is not None
             else log.has_leader
         )
