@@ -11,8 +11,8 @@ The nodes' threads dial, accept and authenticate a data connection exactly like 
 hand it over. Calls only flow from the dialer to the acceptor. A data connection is never required,
 because calls use the link whenever there is none.
 
-Invariant: a data connection exists only while its two processes have a link. Failure detection and
-revocation, which close the link, therefore apply to data connections too.
+Invariant: a data connection is only opened while its two processes have a link, and is closed with
+that link. Failure detection and revocation therefore apply to data connections too.
 """
 
 from __future__ import annotations
@@ -223,6 +223,7 @@ class DataConnections:
         self.loop_server: DataConnectionUser | None = None
         """Serves the inbound connections that are opened for one of its `loop_endpoints`."""
         self._open: dict[DataConnection, ConnectionActivity] = {}
+        self._removed = trio.lowlevel.ParkingLot()
         self._is_check_scheduled = False
 
     def __len__(self) -> int:
@@ -305,21 +306,27 @@ class DataConnections:
 
     def _remove(self, connection: DataConnection) -> None:
         self._open.pop(connection, None)
+        self._removed.unpark_all()
 
     def link_lost(self, node_id: NodeId, *, linger: bool) -> None:
         """Close the connections to a node.
 
         Args:
-            linger: Keep reading for a moment, because the peer's `Bye` on the link may have
-                overtaken its last responses.
+            linger: Let the dialer close them once it has its last responses, which the `Bye` on the
+                link may have overtaken. If the acceptor closed first, a TCP reset could discard
+                them.
         """
         for connection in [each for each in self._open if each.node_id == node_id]:
-            if linger and not connection.inbound:
-                self._retire(connection)
-                finish = partial(connection.scheduler.call_threadsafe, connection.finish)
-                self._clock.call_at(self._clock.now() + LINGER, finish)
-            else:
+            if not linger:
                 self._close(connection)
+                continue
+            if not connection.inbound:
+                self._retire(connection)
+            self._clock.call_at(self._clock.now() + LINGER, partial(self._close, connection))
+
+    async def wait_inbound_closed(self) -> None:
+        while any(connection.inbound for connection in self._open):
+            await self._removed.park()
 
     def close_all(self) -> None:
         for connection in list(self._open):

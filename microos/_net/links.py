@@ -285,6 +285,7 @@ class LinkManager:
             while self._live:
                 self._ended = trio.Event()
                 await self._ended.wait()
+            await self.data.wait_inbound_closed()
         for link in list(self._live):
             link.abort()
 

@@ -12,6 +12,7 @@ import trio
 from microos._base.hlc import COUNTER_BITS
 from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, PINGS_MAX
 from microos.errors import UncertainError
+from microos.service import Service
 from microos.settings import Settings
 from microos.testing._sim.memory_network import MemoryHost
 from tests.acceptance.work import ONCE, Work, hang
@@ -172,3 +173,41 @@ def test_weak_writes_supersede_all_earlier_writes_of_the_process() -> None:
         assert await counts.put("a", 1, consistency="one") >> 64 > earlier
 
     run_cluster(scenario, 3, data_paths=True)
+
+
+def test_a_large_last_response_survives_calls_that_cross_the_servers_shutdown() -> None:
+    exports = Service("exports")
+
+    @exports.rpc
+    async def export(size: int) -> bytes:
+        return bytes(size)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        caller = cluster[CALLER]
+        await cluster.wait_until(lambda: bool(caller.discovery.instances("exports")), 5.0)
+        await caller.call(export, 0)
+        await cluster.sleep(0.1)
+        [connection] = connections(cluster, CALLER)
+        receive, has_link = connection.stream.receive_some, caller._kernel.transport.links.is_linked
+
+        async def receive_after_bye(size: int) -> Any:
+            data = await receive(size)
+            if len(data) > 1000:
+                await cluster.wait_until(lambda: not has_link(connection.node_id), 30.0)
+                connection.ping()
+                await cluster.sleep(0.02)
+            return data
+
+        connection.stream.receive_some = receive_after_bye
+        await caller.call(export, 0)  # The reader is still waiting in the original method.
+
+        async def stop() -> None:
+            await cluster.sleep(0.05)
+            await cluster.stop(SERVER)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop)
+            assert await caller.call(export, 150_000, timeout=30.0) == bytes(150_000)
+
+    run_cluster(scenario, 3, services=lambda n: [exports] * (n == SERVER), data_paths=True)

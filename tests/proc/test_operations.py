@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from microos._security.keyring import parse_keys
+from microos._security.keyring import key_id, parse_keys
 from tests.proc.processes import (
     CLUSTER,
     TIMEOUT,
@@ -172,8 +172,10 @@ def test_the_secret_is_rotated_in_three_steps(nodes: Processes, tmp_path: Path) 
     (a,) = nodes.make(1)
     prepare, *steps = commands("Change the secret")
     shell("(umask 077; microos keygen > secret)", a)
-    shell(prepare, a)
-    old, new = ((tmp_path / name).read_text().strip() for name in ("old", "new"))
+    old = new = ""
+    while not old or key_id(*parse_keys(old)) == key_id(*parse_keys(new)):  # 1 in 255 collide.
+        shell(prepare, a)
+        old, new = ((tmp_path / name).read_text().strip() for name in ("old", "new"))
 
     found = []
     for step in steps:

@@ -323,7 +323,12 @@ class CallDriver:
             del self._attached[peer]
             self._end(peer)
 
-        data.on_frames, data.drained = partial(self._receive, peer), partial(self._pump, peer)
+        def drained() -> None:
+            self._pump(peer)
+            if self.handlers.draining:
+                self.handlers.progressed.set()
+
+        data.on_frames, data.drained = partial(self._receive, peer), drained
         data.on_lost, data.has_calls = on_lost, lambda: bool(peer.waiting)
         data.start()
         return peer
@@ -592,7 +597,7 @@ class CallDriver:
         self.handlers.draining = True
         with self.scheduler.timeout_at(until):
             while any(self.handlers.scopes.values()) or any(
-                peer.connection.has_queued_responses for peer in self._all_peers()
+                peer.has_queued_responses for peer in self._all_peers()
             ):
                 self.handlers.progressed = trio.Event()
                 await self.handlers.progressed.wait()

@@ -59,10 +59,10 @@ class CallPeer:
         """The number of calls and responses waiting for the next pump."""
 
     @property
-    def has_unsent_responses(self) -> bool:
-        """Whether a response may still be waiting to be handed to the link or to the socket."""
+    def has_queued_responses(self) -> bool:
+        """Whether a response is waiting for the link or the data connection to drain."""
         transport = None if self.data is None else self.data.transport
-        return bool(self.gathered or self.pumping or self.connection.has_queued_responses) or (
+        return self.connection.has_queued_responses or (
             transport is not None and transport.is_backlogged
         )
 

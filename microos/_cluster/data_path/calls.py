@@ -205,7 +205,7 @@ class PathCallDriver(CallDriver):
         return (
             any(peer.scopes for peer in peers)
             or bool(self.handlers.scopes)
-            or any(peer.has_unsent_responses for peer in peers)
+            or any(peer.gathered or peer.pumping or peer.has_queued_responses for peer in peers)
         )
 
     def close_sockets(self) -> None:
