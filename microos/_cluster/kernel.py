@@ -6,7 +6,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     telemetry   events, metrics, spans           machines   replicated state machines
     calls       RPC in both directions           log        commands, read barriers, sessions
     access      the authorization policy         ring       key ownership
-    paths       data paths outside this thread
+    gateway     requests of untrusted clients    paths      data paths outside this thread
     readiness   why the node isn't ready         shutdown   draining and handovers
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
@@ -28,6 +28,7 @@ from microos._cluster.consensus.role import RaftRole
 from microos._cluster.diagnostics import NodeOpened
 from microos._cluster.formation.epochs import EpochMonitor
 from microos._cluster.formation.join import ClusterFinder
+from microos._cluster.gateway import ClientGateway
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.membership.ring import RingOwnership
@@ -74,8 +75,9 @@ class Kernel:
             keys = ClusterKeys(local, local.credentials, self.access_control)
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
         """The keyring that encrypts stored values, or None if the cluster has no secret."""
-        self.transport = transport = NodeTransport(local, tasks, telemetry, keys)
+        self.transport = transport = NodeTransport(local, tasks, telemetry, self.access, keys)
         self.calls = calls = transport.calls
+        self.gateway = ClientGateway(calls, self.access)
         self.paths = transport.paths
         self.members = members = MemberDirectory(local, transport.gossip, keys)
         self.finder = finder = ClusterFinder(local, transport, members)

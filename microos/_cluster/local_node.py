@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from microos._base.types import Address, BootId, NodeId, parse_address
+from microos._base.types import Address, BootId, NodeId, is_untrusted, parse_address
 from microos._cluster.admission.credentials import MemberCredentials, obtain_credentials
 from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos._cluster.port import bind
@@ -49,6 +49,11 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     def never_holds_log(self) -> bool:
         """Whether this node never joins the Raft group."""
         return self.settings.client or self.settings.raft.observer
+
+    @property
+    def is_untrusted(self) -> bool:
+        """Whether this is a client that joined with a join token, and so holds no cluster keys."""
+        return is_untrusted(self.node_id)
 
     @property
     def has_state(self) -> bool:

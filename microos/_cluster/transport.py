@@ -34,6 +34,7 @@ from microos._net.handshake import Hello
 from microos._net.links import LinkManager
 from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import Channel
+from microos._security.access import Authorizer
 from microos.errors import StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
@@ -60,6 +61,7 @@ class NodeTransport:
         local: LocalNode,
         tasks: NodeTasks,
         telemetry: NodeTelemetry,
+        access: Authorizer,
         keys: ClusterKeys | None,
     ) -> None:
         self._local = local
@@ -83,6 +85,8 @@ class NodeTransport:
             name_of=lambda node_id: self.gossip.name_of(node_id),
         )
         self.calls.open(local.node_id, local.service)
+        if local.is_untrusted:
+            self.calls.request_token = access.request_token
         self.links: LinkManager = self._create_links()
         self.paths = DataPaths(local, tasks, telemetry, self.calls, self.links)
         self.gossip: GossipDriver = self._create_gossip()

@@ -85,6 +85,7 @@ class ServiceHost:
         traced = {name: self._traced(name, handler) for name, handler in handlers.items()}
         for name, handler in traced.items():
             calls.serve(name, handler)
+            calls.untrusted_handlers[name] = handler  # The handler authorizes every caller itself.
         return traced
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:

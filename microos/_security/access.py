@@ -13,6 +13,7 @@ Everything that a rule can allow or deny is named by a *resource*:
 | `config.read/orders`, `config.write/orders` | a document (`NAMESPACE:orders` if namespaced) |
 | `kv.read/carts`, `kv.write/carts` | a bucket in the KV store |
 | `event.read/order.placed`, `event.write/order.placed` | a topic's messages and durable events |
+| `lock.read/billing`, `lock.write/billing` | a lock or an election |
 | `db.read/shop.orders`, `db.write/shop.orders` | a database table |
 
 A request is evaluated in this order:
@@ -31,10 +32,10 @@ to them.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NoReturn
 
 import msgspec
 
@@ -47,7 +48,7 @@ EnforcementMode = Literal["off", "permissive", "enforce"]
 
 OPERATIONS = tuple(
     f"{package}.{operation}"
-    for package in ("config", "db", "event", "kv")
+    for package in ("config", "db", "event", "kv", "lock")
     for operation in ("read", "write")
 )
 """The data operations that rules can cover."""
@@ -342,10 +343,16 @@ _INTERNAL_PREFIX = re.compile(r"microos[.:]")
 
 
 class Actor(msgspec.Struct, frozen=True):
-    """The caller on whose behalf an admin operation runs."""
+    """The caller on whose behalf an admin operation or an untrusted client's request runs."""
 
     identity: Identity | None
     """None if the caller didn't present a valid token."""
+    source: str = ""
+    """The calling service. Admin operations have none."""
+    client: str = ""
+    """The untrusted client's node ID, or an empty string for an admin operation."""
+    token_error: str = ""
+    """Why the token is invalid, if one was sent."""
 
 
 class acting_as:
@@ -413,7 +420,17 @@ def has_user() -> bool:
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
-"""The caller of the current admin operation, or None if the application is acting for itself."""
+"""The caller that this code is serving, or None if the application is acting for itself."""
+
+
+@contextmanager
+def on_behalf_of(caller: Actor | None) -> Iterator[None]:
+    """Authorize the `with` block's operations for `caller`, or for this process if it is None."""
+    before = actor.set(caller)
+    try:
+        yield
+    finally:
+        actor.reset(before)
 
 
 async def _unverified(token: str) -> Identity:
@@ -489,11 +506,33 @@ class Authorizer:
         Args:
             operation: One of `OPERATIONS`, such as `kv.read`.
         """
-        if not self.guards_data or _INTERNAL_PREFIX.match(name):
-            return
         acting = actor.get()
-        identity, source = (self.own, self.source) if acting is None else (acting.identity, "")
-        self.check(f"{operation}/{name}", source, identity)
+        if _INTERNAL_PREFIX.match(name):
+            if acting is not None and acting.client:
+                self.reject(f"{operation}/{name}", "it is internal to microos")
+        elif self.guards_data:
+            who = acting or Actor(self.own, self.source)
+            self.check(f"{operation}/{name}", who.source, who.identity, token_error=who.token_error)
+
+    def require_scope(self, operation: str, scope: str) -> None:
+        """Raise `UnauthorizedError` unless the current actor may perform an admin operation.
+
+        Args:
+            operation: The operation's name in the policy, such as `account.create`.
+            scope: The scope that it requires. An untrusted client needs it in every policy mode.
+        """
+        who = actor.get()
+        if who is not None and who.client:
+            self.check_command(
+                operation, who.identity, scope, token_error=who.token_error, over_http=True
+            )
+
+    def reject(self, resource: str, reason: str) -> NoReturn:
+        """Record and raise a denial that no rule or scope can override."""
+        who = actor.get() or Actor(self.own, self.source)
+        account = "" if who.identity is None else who.identity.name
+        self._observe(AccessDenied(resource, account, who.source, reason, True))
+        raise UnauthorizedError(f"{resource} is not available to this caller, because {reason}")
 
     def allows(self, operation: str, name: str) -> bool:
         """Like `require`, but return False instead of raising."""
@@ -502,6 +541,23 @@ class Authorizer:
         except UnauthorizedError:
             return False
         return True
+
+    def may_see(self, operation: str, name: str) -> bool:
+        """Like `allows`, but for filtering state that nobody asked for, so nothing is recorded."""
+        who = actor.get() or Actor(self.own, self.source)
+        if _INTERNAL_PREFIX.match(name):
+            return not who.client
+        if not self.guards_data or self.mode != "enforce":
+            return True
+        identity = who.identity
+        scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
+        return self.policy.decide(f"{operation}/{name}", who.source, scopes, held=held).allowed
+
+    def request_token(self) -> str:
+        """Return the token with which an untrusted client authenticates an internal request."""
+        acting = actor.get()
+        identity = self.own if acting is None else acting.identity
+        return "" if identity is None else identity.token
 
     def accepts(self, operation: str, name: str, source: str) -> bool:
         """Return whether to accept a data operation that another node has submitted.

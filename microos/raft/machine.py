@@ -14,6 +14,7 @@ import msgspec
 from microos._base.codec import Decoder, encode
 from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import NodeId, SessionId
+from microos._security.access import Authorizer
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
 
@@ -148,6 +149,20 @@ class TypedMachine(ABC, Generic[C, R, S]):
     @abstractmethod
     def check(self) -> None:
         """Assert all invariants."""
+
+    # Untrusted clients. Both methods run on a member, with the client as the current actor.
+
+    def authorize(self, command: C, access: Authorizer) -> None:
+        """Raise `UnauthorizedError` unless the client may submit `command`. By default it can't."""
+        access.reject(f"{self.name}: {type(command).__name__}", "only members may submit it")
+
+    def view(self, access: Authorizer) -> S:
+        """Return the part of the state that the client may read. By default there is none.
+
+        The client never applies commands. It loads each new view, and its listeners then receive
+        `MachineRestored`.
+        """
+        return self._empty_state()
 
     # The `StateMachine` protocol.
 

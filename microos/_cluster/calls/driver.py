@@ -45,6 +45,7 @@ from microos.errors import (
     MicroosError,
     RejectedError,
     RemoteProtocolError,
+    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
@@ -52,6 +53,7 @@ from microos.rpc.core import RpcConnection
 from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.messages import (
     DEPTH_SHIFT,
+    INTERNAL_PREFIX,
     ResponseFrame,
 )
 from microos.rpc.reassembly import ReassemblyTotal
@@ -65,6 +67,9 @@ BATCH_THRESHOLD = 4
 
 BATCH_SIZE_MAX = 16
 """A batch is flushed early at this size, so that the peer doesn't sit idle."""
+
+_STREAM_ENDPOINTS = (items.ENDPOINT, items.INTERNAL_ENDPOINT)
+"""Any peer may call these, because they only reach the streams of its own connection."""
 
 
 class CallDriver:
@@ -99,6 +104,10 @@ class CallDriver:
         """The peers of data connections."""
         self._handlers: dict[str, Handler] = {}
         self._inline: dict[str, InlineHandler] = {}
+        self.untrusted_handlers: dict[str, Handler] = {}
+        """The only handlers that untrusted clients can reach."""
+        self.request_token: Callable[[], str] | None = None
+        """On an untrusted client, returns the token to attach to an internal request."""
         self._streams = CallStreams(scheduler, self.post, self._pump)
         self._attempt_streaming: Callable[..., Awaitable[ResponseFrame]] = self._streams.attempt
         nobody = CallPeer(NodeId(""), self._ids, self._arriving)
@@ -119,6 +128,7 @@ class CallDriver:
         here.service = there.service = service
         here.other, there.other = there, here
         here.linked = there.linked = True
+        here.is_untrusted = there.is_untrusted = False
         self._peers[me] = here
 
     # Endpoint registration.
@@ -126,6 +136,7 @@ class CallDriver:
     def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
         """Register a handler for `endpoint`, which may block without delaying other calls.
 
+        Only trusted peers can call it; `_cluster/gateway.py` opens endpoints to untrusted clients.
         A `MicroosError` from the handler reaches the caller unchanged, and any other exception
         becomes a `RemoteError`.
 
@@ -183,6 +194,8 @@ class CallDriver:
         if peer is None:
             peer = self._peer_for(node_id, endpoint)
         flags |= call_depth.get() << DEPTH_SHIFT
+        if self.request_token is not None and not token and endpoint.startswith(INTERNAL_PREFIX):
+            token = self.request_token()
         if peer is None:
             return self._relay(
                 node_id,
@@ -543,6 +556,9 @@ class CallDriver:
     # Handlers.
 
     def _arrived(self, peer: CallPeer, call: CallArrived) -> None:
+        if peer.is_untrusted and call.endpoint not in _STREAM_ENDPOINTS:
+            self._arrived_untrusted(peer, call)
+            return
         inline = self._inline.get(call.endpoint)
         if inline is not None:
             if peer.connection.is_blocked and peer.connection.is_congested(call.id):
@@ -564,13 +580,19 @@ class CallDriver:
             return
         handler = self._handlers.get(call.endpoint)
         if handler is None:
-            unknown = RejectedError(
-                f"endpoint {call.endpoint!r} is not registered on this node",
-                reason="unknown_endpoint",
-            )
-            peer.connection.fail(call.id, unknown, None)
+            peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
         else:
             self.handlers.accept(peer, call, handler)
+
+    def _arrived_untrusted(self, peer: CallPeer, call: CallArrived) -> None:
+        handler = self.untrusted_handlers.get(call.endpoint)
+        if handler is not None:
+            self.handlers.accept(peer, call, handler)
+        elif call.endpoint in self._handlers or call.endpoint in self._inline:
+            denial = UnauthorizedError(f"only members may call {call.endpoint}")
+            peer.connection.fail(call.id, denial, None)
+        else:
+            peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
 
     # Lifecycle.
 
@@ -635,6 +657,12 @@ class CallDriver:
         for peer in self._all_peers():
             peer.connection.check()
             assert not peer.pumping
+
+
+def _unknown_endpoint(endpoint: str) -> RejectedError:
+    return RejectedError(
+        f"endpoint {endpoint!r} is not registered on this node", reason="unknown_endpoint"
+    )
 
 
 def _caller_disconnected(id: int) -> UncertainError:

@@ -126,7 +126,7 @@ class HandlerSupervisor:
                     call.flags & (1 << DEPTH_SHIFT) - 1,
                     call.span,
                     self._streams.of_handler(peer, call.id) if call.flags & STREAMS else None,
-                    "" if call.flags & COMMAND else peer.service,
+                    "" if call.flags & COMMAND and not peer.is_untrusted else peer.service,
                     call.token,
                 )
             )

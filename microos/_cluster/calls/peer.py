@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from microos._base.scheduler import Cancellable
-from microos._base.types import BootId, NodeId
+from microos._base.types import BootId, NodeId, is_untrusted
 from microos._cluster.calls.outgoing import FailIfPeerDead, Outcome
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._net.data_connection import DataConnection
@@ -31,6 +31,8 @@ class CallPeer:
 
     def __init__(self, node_id: NodeId, ids: count[int], arriving: ReassemblyTotal) -> None:
         self.node_id = node_id
+        self.is_untrusted = is_untrusted(node_id)
+        """Whether the peer may only call the endpoints that are open to untrusted clients."""
         self.boot: BootId | None = None
         """The peer's boot ID, or None until it is learned from a link or a frame."""
         self.service = ""

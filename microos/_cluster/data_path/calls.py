@@ -78,6 +78,7 @@ class PathCallDriver(CallDriver):
         )
         self._attempt_streaming = self._stream_or_relay
         self._arriving = node._arriving  # The limit applies to the whole node.
+        self.request_token = node.request_token
         self._node = node
         self._links = links
         self._spawn = spawn
