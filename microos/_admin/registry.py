@@ -1,6 +1,6 @@
 """The registry of admin operations. Each operation is declared once, as a typed function.
 
-    @operation("kv.put", scope="kv:write", show="{bucket} {key} is at version {version}")
+    @operation("kv.put", scope="microos:kv:write", show="{key} is at version {version}")
     async def put(node: Node, bucket: Bucket, key: Key, value: Json, *, timeout: float) -> Written:
 
                   ┌─▶ command line (`_cli/derived.py`) ─▶ control socket (`server.py`) ─┐

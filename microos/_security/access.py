@@ -62,11 +62,34 @@ ANYONE = ""
 ANY_ACCOUNT = "*"
 """The scope of a rule that applies to every authenticated account."""
 
-ADMIN = "admin"
+ADMIN = "microos:admin"
 """The scope that grants every admin operation."""
 
-ADMIN_READ = "admin:read"
+ADMIN_READ = "microos:admin:read"
 """The scope that grants every read-only admin operation."""
+
+PLATFORM_SCOPES = (
+    ADMIN,
+    ADMIN_READ,
+    *(
+        f"microos:{area}:{permission}"
+        for area in (
+            "config",
+            "db",
+            "event",
+            "kv",
+            "lock",
+            "log",
+            "node",
+            "ring",
+            "route",
+            "service",
+        )
+        for permission in ("read", "write")
+    ),
+    *(f"microos:{area}:read" for area in ("account", "metrics", "policy", "token", "trace")),
+)
+"""The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
 
 POLICY_LOAD_TIMEOUT = 5.0
 """Seconds that a call or admin operation waits for a new node to load the policy."""
@@ -328,11 +351,23 @@ def check_resource(pattern: str) -> None:
         )
 
 
+def check_scope_name(scope: str) -> None:
+    """Raise `ValueError` if `scope` has the reserved prefix but isn't one of the platform's."""
+    if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
+        from difflib import get_close_matches
+
+        (closest,) = get_close_matches(scope.lower(), PLATFORM_SCOPES, 1, 0.0)
+        raise ValueError(
+            f"unknown scope {scope!r}; did you mean {closest!r}? The prefix microos: is reserved "
+            f"for these scopes: {', '.join(PLATFORM_SCOPES)}"
+        )
+
+
 def command_scope(needed: str, scopes: Collection[str]) -> str:
     """Return the scope in `scopes` that grants an admin operation, or `needed` if none does.
 
     Args:
-        needed: The operation's own scope, such as `config:write`.
+        needed: The operation's own scope, such as `microos:config:write`.
     """
     general = (ADMIN, ADMIN_READ) if needed.endswith(":read") else (ADMIN,)
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
@@ -658,11 +693,11 @@ class Authorizer:
     ) -> None:
         """Raise `UnauthorizedError` unless `identity` may run an admin operation.
 
-        An account with the `admin` scope can always edit the policy, so no rule can lock out an
-        administrator.
+        An account with the `microos:admin` scope can always edit the policy, so no rule can lock
+        out an administrator.
 
         Args:
-            scope: The scope that the operation requires in `enforce` mode. `admin` also grants it.
+            scope: The scope that the operation requires in `enforce` mode, unless `ADMIN` is held.
             token_error: Why the token is invalid, if one was sent.
             over_http: Require the scope in every mode, because the token is the only credential.
         """

@@ -11,7 +11,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.handle import Handle, any_thread
-from microos._security.access import ADMIN
+from microos._security.access import ADMIN, check_scope_name
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
@@ -119,8 +119,8 @@ class Accounts(Handle):
             secret: The password or client secret, which is random by default. An empty string
                 creates a public client, such as a single-page application, through which users can
                 log in.
-            scopes: The scopes that the account's tokens may carry; none by default. The `admin`
-                scope grants access to all admin operations.
+            scopes: The scopes that the account's tokens may carry; none by default. The scope
+                `microos:admin` grants access to all admin operations.
             user: Whether the account belongs to a person who uses the login page. Defaults to
                 false.
             redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
@@ -220,7 +220,7 @@ class Accounts(Handle):
         return without_secret(await self._driver.secrets.authenticate(name, secret, address))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
-        """Grant an account the `admin` scope and a new secret, and return that secret.
+        """Grant an account the `microos:admin` scope and a new secret, and return that secret.
 
         Use this method to regain access after all administrators' secrets have been lost.
 
@@ -250,8 +250,8 @@ class Accounts(Handle):
         admins = [a.name for a in self._machine.accounts.values() if is_administrator(a)]
         if self._machine.mode == "enforce" and admins == [name]:
             raise RejectedError(
-                f"{name!r} is the last account with the scope 'admin', so this change would lock "
-                "out all administrators; grant the scope to another account first"
+                f"{name!r} is the last account with the scope {ADMIN!r}, so this change would "
+                "lock out all administrators; grant the scope to another account first"
             )
 
     async def _with_secret(self, account: StoredAccount, secret: str) -> StoredAccount:
@@ -299,6 +299,7 @@ def with_properties(
     for scope in scopes:
         if not SCOPE.fullmatch(scope):
             raise ValueError(f"expected a scope such as orders:write, got {scope!r}")
+        check_scope_name(scope)
     for redirect in redirects:
         check_redirect(redirect)
     changed = msgspec.structs.replace(

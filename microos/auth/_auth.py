@@ -135,8 +135,8 @@ class Auth(Handle):
         Args:
             token: The token to revoke. Invalid tokens are ignored.
             client: The account of the OAuth client that requests the revocation. A client needs the
-                `admin` scope to revoke another client's tokens. By default, any token can be
-                revoked.
+                `microos:admin` scope to revoke another client's tokens. By default, any token can
+                be revoked.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:

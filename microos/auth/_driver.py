@@ -70,7 +70,7 @@ class AuthDriver(Handle):
         """Authorize a remote admin operation, and return the identity behind its token.
 
         Args:
-            scope: The required scope, which is enforced in every policy mode. The `admin` scope is
+            scope: The required scope, which is enforced in every policy mode. `microos:admin` is
                 always sufficient.
             changes: A description of the operation's changes, to be logged with the caller's
                 account name.

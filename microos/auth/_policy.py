@@ -12,6 +12,7 @@ from microos._security.access import (
     EnforcementMode,
     Rule,
     check_resource,
+    check_scope_name,
 )
 from microos.auth._accounts import Accounts, is_administrator
 from microos.auth._driver import AuthDriver
@@ -73,7 +74,8 @@ class AccessPolicy(Handle):
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ValueError: If `resource` is not a valid pattern.
+            ValueError: If `resource` is not a valid pattern, or `scope` is an unknown `microos:`
+                scope.
         """
         return await self._add(Rule(resource, True, scope, source, priority), timeout)
 
@@ -98,12 +100,14 @@ class AccessPolicy(Handle):
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ValueError: If `resource` is not a valid pattern.
+            ValueError: If `resource` is not a valid pattern, or `scope` is an unknown `microos:`
+                scope.
         """
         return await self._add(Rule(resource, False, scope, source, priority), timeout)
 
     async def _add(self, rule: Rule, timeout: float) -> Rule:
         check_resource(rule.resource)
+        check_scope_name(rule.scope)
         result = await self._log.submit(AddRule(self._log.audit_context(), rule), timeout)
         assert isinstance(result, AuthCommandApplied)
         return msgspec.structs.replace(rule, number=result.number)
@@ -130,7 +134,7 @@ class AccessPolicy(Handle):
 
         Raises:
             RejectedError: If enforcement would lock everyone out, because no account has the
-                `admin` scope or the cluster has no secret.
+                `microos:admin` scope or the cluster has no secret.
         """
         if mode == "enforce":
             # Raises if there is no cluster secret, because no account could then obtain a token.
@@ -139,8 +143,9 @@ class AccessPolicy(Handle):
             map(is_administrator, self._log.machine.accounts.values())
         ):
             raise RejectedError(
-                "no account has the scope 'admin', so this change would lock out all "
-                "administrators; create one with `microos account create NAME --scope admin`"
+                "no account has the scope 'microos:admin', so this change would lock out all "
+                "administrators; create one with `microos account create NAME --scope "
+                "microos:admin`"
             )
         await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
 

@@ -31,6 +31,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.types import Address
+from microos._security.access import check_scope_name
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
 from microos.event._record import Event
 from microos.event._topic import ATTEMPTS, DurableSubscription, StartPosition, check_patterns
@@ -297,6 +298,7 @@ class Service:
         def declare(handler: Callable[..., Any]) -> Callable[..., Any]:
             if scope is not None and public:
                 raise TypeError(f"{self.name}: an endpoint with a scope cannot be public")
+            check_scope_name(scope or "")
             limit = None
             if rate is not None:
                 if not isinstance(rate, Real):

@@ -173,7 +173,7 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
         assert (identity.name, token.expires_in) == ("billing", 600)
         assert identity.scopes == {"write"}
         assert abs(identity.expires - a.auth._log._clock.wall() - 600) <= 1
-        assert await reasons(lambda: a.auth.issue("billing", secret, scopes=["admin"])) == [
+        assert await reasons(lambda: a.auth.issue("billing", secret, scopes=["microos:admin"])) == [
             "invalid_scope"
         ]
         # An unknown name is indistinguishable from a wrong secret.
@@ -304,7 +304,7 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
             await becomes_invalid(cluster, cluster.nodes, ended.access_token, soon)
 
         # Revoking tokens and disabling accounts. An administrator can revoke anyone's tokens.
-        await a.auth.accounts.create("root", scopes=["admin"])
+        await a.auth.accounts.create("root", scopes=["microos:admin"])
         secret = await a.auth.accounts.create("billing", scopes=["write"])
         revoked, kept = [await a.auth.issue("billing", secret) for _ in range(2)]
         for node in cluster.nodes:
@@ -471,7 +471,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         assert 1.0 <= late <= 1.1
 
         # Only public endpoints accept calls without a token.
-        await a.auth.accounts.create("root", scopes=["admin"])
+        await a.auth.accounts.create("root", scopes=["microos:admin"])
         await a.auth.policy.set_mode("enforce")
         await a.auth.policy.allow("*")
         await cluster.sleep(0.5)
@@ -506,7 +506,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
 def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].auth.accounts.create("root", scopes=["admin"])
+        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
         await cluster[0].auth.policy.set_mode("enforce")
         await cluster[0].auth.policy.allow("s2.*")
         cluster.start(2)
@@ -590,7 +590,7 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
         secrets.append(await a.auth.accounts.create("billing", scopes=["read"]))
         await a.auth.accounts.create("ann", secret=secrets[0], scopes=["read"], user=True)
         await a.auth.accounts.create("web", secret="", redirects=[REDIRECT])
-        await a.auth.accounts.create("root", scopes=["admin"])
+        await a.auth.accounts.create("root", scopes=["microos:admin"])
         for _ in range(2):
             await a.auth.rotate()
             code = await a.auth.logins.authorize(
@@ -667,7 +667,7 @@ def test_a_user_cannot_borrow_the_permissions_of_a_service() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
-        secret = await a.auth.accounts.create("worker", scopes=["write", "admin"])
+        secret = await a.auth.accounts.create("worker", scopes=["write", "microos:admin"])
         cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         await cluster.machines[2].opened.wait()
         await cluster[2].wait_ready()

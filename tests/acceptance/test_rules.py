@@ -28,7 +28,7 @@ def run(scenario: Callable[[Node, Node, Cluster], Awaitable[None]], seed: int) -
 
     async def main(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].auth.accounts.create("admin", scopes=["admin"])
+        await cluster[0].auth.accounts.create("admin", scopes=["microos:admin"])
         await scenario(cluster[0], cluster[1], cluster)
 
     names = ["orders", "billing"]
@@ -113,7 +113,7 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
         await cluster.ready()
         node = cluster[0]
         topic = node.event.topic("order.placed")
-        await node.auth.accounts.create("admin", scopes=["admin"])
+        await node.auth.accounts.create("admin", scopes=["microos:admin"])
         await topic.publish(1)
         await cluster.wait_until(lambda: handled == [1], 10.0)
         await node.auth.policy.set_mode("enforce")
@@ -168,7 +168,7 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         orders = cluster[0]
-        await orders.auth.accounts.create("admin", scopes=["admin"])
+        await orders.auth.accounts.create("admin", scopes=["microos:admin"])
         secret = await orders.auth.accounts.create("billing", scopes=["orders"])
         cluster.crash(1)
         cluster.start(1, auth=AuthSettings(client_id="billing", client_secret=secret))

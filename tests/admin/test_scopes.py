@@ -9,7 +9,14 @@ import trio
 
 from microos._admin.registry import AdminCaller, operations
 from microos._base.clock import SystemClock
-from microos._security.access import ADMIN, Authorizer, Identity, command_scope
+from microos._security.access import (
+    ADMIN,
+    PLATFORM_SCOPES,
+    Authorizer,
+    Identity,
+    check_scope_name,
+    command_scope,
+)
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE
 from tests.admin.nodes import FakeNode
@@ -29,10 +36,31 @@ def test_only_these_operations_need_no_scope() -> None:
 
 
 def test_general_scopes_include_those_of_commands() -> None:
-    assert command_scope("kv:write", ["kv:write"]) == "kv:write"
-    assert command_scope("kv:write", ["admin:read", ADMIN]) == ADMIN
-    assert command_scope("kv:read", ["admin:read"]) == "admin:read"
-    assert command_scope("kv:write", ["admin:read", "kv:read"]) == "kv:write"
+    assert command_scope("microos:kv:write", ["microos:kv:write"]) == "microos:kv:write"
+    assert command_scope("microos:kv:write", ["microos:admin:read", ADMIN]) == ADMIN
+    assert command_scope("microos:kv:read", ["microos:admin:read"]) == "microos:admin:read"
+    assert (
+        command_scope("microos:kv:write", ["microos:admin:read", "microos:kv:read"])
+        == "microos:kv:write"
+    )
+
+
+def test_the_scopes_of_an_application_grant_no_operation() -> None:
+    access = Authorizer("shop", lambda rejected: None)
+    lookalikes = frozenset(scope.removeprefix("microos:") for scope in PLATFORM_SCOPES)
+
+    for each in operations().values():
+        if each.scope:
+            assert each.scope in PLATFORM_SCOPES
+            with pytest.raises(UnauthorizedError):
+                access.check_command(
+                    each.resource, Identity("ann", lookalikes), each.scope, over_http=True
+                )
+
+
+def test_a_misspelled_platform_scope_is_rejected() -> None:
+    with pytest.raises(ValueError, match="did you mean 'microos:kv:write'"):
+        check_scope_name("microos:kv:wirte")
 
 
 def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
@@ -53,7 +81,7 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
 
 def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> None:
     async def verify(token: str) -> Identity:
-        return Identity("ann", frozenset(["config:write"]))
+        return Identity("ann", frozenset(["microos:config:write"]))
 
     access = Authorizer("shop", lambda rejected: None)
     access.replace([], "enforce")

@@ -186,7 +186,7 @@ def test_a_cached_token_is_invalidated_by_revocation_and_by_key_removal() -> Non
 
 def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
     issuer = Issuer()
-    operator = StoredAccount("operator", scopes=("admin:read",))
+    operator = StoredAccount("operator", scopes=("microos:admin:read",))
     node = SimpleNamespace(
         auth=SimpleNamespace(
             accounts=SimpleNamespace(

@@ -26,7 +26,7 @@ async def open_orders_and_billing(app: App) -> tuple[Node, Node]:
 
 async def enforce(app: App, *nodes: Node) -> None:
     """Enforce the rules, and wait until the nodes have applied the change."""
-    await nodes[0].auth.accounts.create("admin", scopes=["admin"])
+    await nodes[0].auth.accounts.create("admin", scopes=["microos:admin"])
     await nodes[0].auth.policy.set_mode("enforce")
     await app.eventually(lambda: all(node.auth.policy.mode == "enforce" for node in nodes))
 

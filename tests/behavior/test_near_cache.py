@@ -74,7 +74,7 @@ async def test_hits_are_authorized(app: App) -> None:
     await hit(app, node, lambda: carts.get("ann"))
 
     await node.auth.policy.allow("kv.*/carts", scope="", source="orders")
-    await node.auth.accounts.create("admin", scopes=["admin"])
+    await node.auth.accounts.create("admin", scopes=["microos:admin"])
     await node.auth.policy.set_mode("enforce")
     await app.eventually(lambda: node.auth.policy.mode == "enforce")
 

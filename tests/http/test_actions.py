@@ -102,7 +102,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
         nodes.form(1, "--http", address)
         with blocking.open(shop, settings=settings, seeds=nodes.seeds) as node:
             node.wait_ready()
-            scopes = ["admin", "shop:order", "kv:read", "service:write"]
+            scopes = ["microos:admin", "shop:order", "microos:kv:read", "microos:service:write"]
             secret = node.auth.accounts.create("ann", scopes=scopes)
 
             @cache
@@ -119,7 +119,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
 
 
 def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) -> None:
-    headers = gateway.token("service:write", "shop:order")
+    headers = gateway.token("microos:service:write", "shop:order")
 
     def call(endpoint: str, arguments: Any, **more: str) -> Any:
         asked = {"endpoint": endpoint, "arguments": arguments}
@@ -143,7 +143,7 @@ def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
     asked = {"endpoint": "shop.numbers", "arguments": [-1], "timeout_s": 0.2}
 
     def first_items() -> Any:
-        _, data = gateway.ask("POST", "/calls", gateway.token("service:write"), json=asked)
+        _, data = gateway.ask("POST", "/calls", gateway.token("microos:service:write"), json=asked)
         return data.get("result", [])[:3]
 
     eventually(lambda: first_items() == [0, 1, 2], "some items arrive in time")
@@ -177,7 +177,7 @@ def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
 def test_the_status_of_a_failed_call_says_what_to_do_next(
     gateway: Gateway, status: int, kind: str, path: str, asked: dict[str, Any]
 ) -> None:
-    headers = gateway.token("service:write")
+    headers = gateway.token("microos:service:write")
 
     found, error = gateway.ask("POST", "/calls", headers, json=asked)
 
@@ -187,7 +187,7 @@ def test_the_status_of_a_failed_call_says_what_to_do_next(
 
 @pytest.mark.parametrize("path", ["/store/carts/ann/1", "/config/limits"])
 def test_a_change_can_name_the_version_that_it_replaces(gateway: Gateway, path: str) -> None:
-    headers = gateway.token("admin")
+    headers = gateway.token("microos:admin")
 
     def put(value: Any, more: dict[str, str], **body: Any) -> Any:
         return gateway.ask("PUT", path, headers | more, json={"value": value, **body})
@@ -208,14 +208,14 @@ def test_a_change_can_name_the_version_that_it_replaces(gateway: Gateway, path: 
 
 
 def test_names_in_a_path_may_contain_a_slash(gateway: Gateway) -> None:
-    path, headers = "/store/a%2Fb/c%2Fd/e", gateway.token("admin")
+    path, headers = "/store/a%2Fb/c%2Fd/e", gateway.token("microos:admin")
     assert gateway.ask("PUT", path, headers, json={"value": 1})[0] == 200
     assert gateway.node.kv.bucket("a/b").get("c/d/e") == 1
     assert gateway.ask("GET", path, headers)[1]["value"] == 1
 
 
 def test_a_config_value_is_checked_against_the_types_of_all_applications(gateway: Gateway) -> None:
-    node, headers = gateway.node, gateway.token("admin")
+    node, headers = gateway.node, gateway.token("microos:admin")
     node.config.value("orders.book", Item)
 
     def errors(value: Any) -> list[tuple[str, str]]:
@@ -234,7 +234,7 @@ def test_a_config_value_is_checked_against_the_types_of_all_applications(gateway
 
 
 def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gateway) -> None:
-    node, headers = gateway.node, gateway.token("admin")
+    node, headers = gateway.node, gateway.token("microos:admin")
     fees = {"rate": 1, "key": b"\xff", "caps": [math.inf], "by_id": {7: Decimal("0.10")}}
     node.config.set("fees", fees)
     eventually(lambda: gateway.ask("GET", "/config/fees", headers)[0] == 200, "the gateway has it")
@@ -253,7 +253,7 @@ def test_editing_a_config_document_as_json_keeps_the_other_fields(gateway: Gatew
 
 
 def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gateway) -> None:
-    node, admin = gateway.node, gateway.token("admin")
+    node, admin = gateway.node, gateway.token("microos:admin")
     requests: dict[str, Any] = {
         "PUT /store/carts/bob": {"value": ["pen"]},
         "DELETE /store/carts/bob": None,
@@ -270,7 +270,9 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
     }
     for request, body in requests.items():
         method, path = request.split()
-        assert gateway.ask(method, path, gateway.token("service:write"), json=body)[0] == 403
+        assert (
+            gateway.ask(method, path, gateway.token("microos:service:write"), json=body)[0] == 403
+        )
         status, data = gateway.ask(method, path, admin, json=body)
         assert status == 200, (request, data)
 
@@ -292,7 +294,7 @@ def test_changes_need_their_scope_and_are_recorded_with_the_account(gateway: Gat
 def test_all_responses_are_described_by_the_openapi_document(
     gateway: Gateway, scale: int, tmp_path: Path
 ) -> None:
-    headers = gateway.token("admin")
+    headers = gateway.token("microos:admin")
     response = httpx.get(f"{gateway.url}/openapi.json", headers=headers, timeout=TIMEOUT)
     schemas = response.json()["components"]["schemas"]
     assert schemas["shop.price"]["properties"]["arguments"]["required"] == ["item"]

@@ -47,7 +47,9 @@ def connect() -> Iterator[Connect]:
     """Returns a client for a new application, using the given scopes or the node's token."""
     with blocking.open(settings=microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))) as node:
         node.wait_ready()
-        secret = node.auth.accounts.create("ann", scopes=["admin", "kv:read", "kv:write"])
+        secret = node.auth.accounts.create(
+            "ann", scopes=["microos:admin", "microos:kv:read", "microos:kv:write"]
+        )
 
         def client(*scopes: str) -> TestClient:
             token = node.http_token
@@ -73,8 +75,8 @@ def restore_registry() -> Iterator[None]:
 
 def test_an_operation_is_unreachable_unless_it_declares_a_route(connect: Connect) -> None:
     paths = connect().get("/openapi.json").json()["paths"]
-    operation("greet", scope="kv:read")(greet)
-    client = connect("admin")
+    operation("greet", scope="microos:kv:read")(greet)
+    client = connect("microos:admin")
 
     assert client.get("/openapi.json").json()["paths"] == paths
     for method in ("GET", "POST"):
@@ -88,20 +90,26 @@ def test_operations_that_administer_the_cluster_are_not_exposed() -> None:
     scopes = {each.operation.scope for each in bindings()}
     names = {each.operation.name for each in bindings()}
 
-    assert not scopes & {"", "admin", "node:write", "ring:write", "lock:write"}
+    assert not scopes & {
+        "",
+        "microos:admin",
+        "microos:node:write",
+        "microos:ring:write",
+        "microos:lock:write",
+    }
     assert not names & {"console", "config.get", "db.deregister"}
 
 
 def test_a_new_operation_gets_a_route_authorization_and_a_schema(connect: Connect) -> None:
-    operation("greet", scope="kv:write", http="PUT /greetings/{name}")(greet)
-    client = connect("kv:write")
+    operation("greet", scope="microos:kv:write", http="PUT /greetings/{name}")(greet)
+    client = connect("microos:kv:write")
 
     response = client.put("/greetings/ann", json={"times": 2})
     assert response.json()["data"] == {"text": "hello annhello ann"}
     invalid = client.put("/greetings/ann", json={"times": "2"})
     assert (invalid.status_code, invalid.json()["error"]["details"][0]["path"]) == (422, "times")
     assert client.put("/greetings/ann", json={"name": "bob"}).status_code == 422
-    for unauthorized in (connect("kv:read"), connect()):
+    for unauthorized in (connect("microos:kv:read"), connect()):
         assert unauthorized.put("/greetings/ann", json={}).status_code == 403
 
     document = connect().get("/openapi.json").json()
@@ -111,7 +119,7 @@ def test_a_new_operation_gets_a_route_authorization_and_a_schema(connect: Connec
     )
     assert (described["summary"], described["security"]) == (
         "Greet someone.",
-        [{"token": ["kv:write"]}],
+        [{"token": ["microos:kv:write"]}],
     )
     assert [(each["name"], each["in"]) for each in described["parameters"]] == [("name", "path")]
     assert schemas["GreetArguments"]["properties"] == {"times": {"type": "integer", "default": 1}}
@@ -120,7 +128,7 @@ def test_a_new_operation_gets_a_route_authorization_and_a_schema(connect: Connec
 
 
 def test_a_new_stream_is_sent_as_server_sent_events(connect: Connect) -> None:
-    operation("count", scope="kv:read", http="GET /numbers")(count)
+    operation("count", scope="microos:kv:read", http="GET /numbers")(count)
 
     response = connect().get("/numbers?last=40")
 
@@ -128,30 +136,30 @@ def test_a_new_stream_is_sent_as_server_sent_events(connect: Connect) -> None:
     lines = [line for line in response.text.splitlines() if line.startswith("data")]
     assert lines == [f"data: {number}" for number in range(40)]
     assert connect().get("/numbers?last=many").status_code == 422
-    assert connect("kv:write").get("/numbers?last=1").status_code == 403
+    assert connect("microos:kv:write").get("/numbers?last=1").status_code == 403
 
 
 def test_a_scope_that_depends_on_the_arguments_is_enforced(connect: Connect) -> None:
-    scopes = {"ann": "kv:read", "root": "admin"}
+    scopes = {"ann": "microos:kv:read", "root": "microos:admin"}
     operation(
         "greet",
-        scope="kv:read",
+        scope="microos:kv:read",
         http="GET /greetings/{name}",
         scope_for=lambda given: scopes[given["name"]],
     )(greet)
 
-    for client in (connect(), connect("kv:read")):
+    for client in (connect(), connect("microos:kv:read")):
         assert [client.get(f"/greetings/{name}").status_code for name in scopes] == [200, 403]
 
 
 def test_the_index_requires_the_scope_to_read_nodes(connect: Connect) -> None:
-    clients = connect(), connect("admin"), connect("kv:read")
+    clients = connect(), connect("microos:admin"), connect("microos:kv:read")
 
     assert [client.get("/").status_code for client in clients] == [200, 200, 403]
 
 
 def test_replacing_any_version_needs_only_the_scope_of_the_write(connect: Connect) -> None:
-    client, existing = connect("kv:write"), {"If-Match": "*"}
+    client, existing = connect("microos:kv:write"), {"If-Match": "*"}
 
     assert client.put("/store/carts/ann", json={"value": 1}, headers=existing).status_code == 412
     assert client.put("/store/carts/ann", json={"value": 1}).status_code == 200
@@ -159,7 +167,7 @@ def test_replacing_any_version_needs_only_the_scope_of_the_write(connect: Connec
 
 
 def test_a_write_rejects_a_condition_that_it_would_ignore(connect: Connect) -> None:
-    client, path = connect("admin"), "/store/visits/home"
+    client, path = connect("microos:admin"), "/store/visits/home"
     assert client.put(path, json={"value": 1}).status_code == 200
 
     responses = [
@@ -175,7 +183,7 @@ def test_a_write_rejects_a_condition_that_it_would_ignore(connect: Connect) -> N
 def test_comparing_an_edited_list_takes_linear_time_outside_the_node(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, hosts, in_node = connect("admin"), list(range(100)), []
+    client, hosts, in_node = connect("microos:admin"), list(range(100)), []
     assert client.put("/config/blocked", json={"value": {"hosts": hosts}}).status_code == 200
 
     def recording_plain(value: Any) -> Any:

@@ -49,7 +49,7 @@ def node() -> Iterator[blocking.Node]:
 
 @pytest.fixture(scope="module")
 def client(node: blocking.Node) -> TestClient:
-    secret = node.auth.accounts.create("ann", scopes=["event:read", "event:write"])
+    secret = node.auth.accounts.create("ann", scopes=["microos:event:read", "microos:event:write"])
     return TestClient(
         create_app(node),
         base_url="http://127.0.0.1:8000/api/v1",

@@ -105,13 +105,15 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         settings = microos.Settings.local(cluster=CLUSTER, secret=key)
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             create, scopes = node.auth.accounts.create, ["orders:read", "orders:write"]
-            create("ann", secret=PASSWORD, scopes=["orders:read", "admin"], user=True)
+            create("ann", secret=PASSWORD, scopes=["orders:read", "microos:admin"], user=True)
             create("page", secret="", scopes=["orders:read"], redirects=[PAGE])
-            create("console", secret="", scopes=["admin"])
+            create("console", secret="", scopes=["microos:admin"])
             secrets = {
                 "billing": create("billing", scopes=scopes),
                 "shop": create("shop", scopes=scopes, redirects=[SHOP]),
-                "operator": create("operator", scopes=["admin:read", "event:write"]),
+                "operator": create(
+                    "operator", scopes=["microos:admin:read", "microos:event:write"]
+                ),
                 "reader": create("reader", scopes=[operations()["status"].scope]),
             }
         yield Server(nodes, secrets)
@@ -293,7 +295,7 @@ def test_no_browser_is_redirected_to_an_unregistered_url(
         ({"code_challenge": VERIFIER, "code_challenge_method": "plain"}, "invalid_request"),
         ({"response_type": "token"}, "unsupported_response_type"),
         # Ann has this scope, but the client doesn't.
-        ({"scope": "orders:read admin"}, "invalid_scope"),
+        ({"scope": "orders:read microos:admin"}, "invalid_scope"),
     ],
 )
 def test_a_client_is_told_why_its_request_is_rejected(

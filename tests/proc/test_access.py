@@ -70,7 +70,7 @@ def test_each_admin_operation_requires_its_scope(node: Process) -> None:
         scope: node.ask("token.issue", name="ann", secret=secret, scopes=[scope])["token"]
         for scope in (*scopes, "other")
     }
-    node.ask("account.create", name="root", scopes=["admin"])
+    node.ask("account.create", name="root", scopes=["microos:admin"])
     node.ask("policy.mode", mode="enforce")
 
     for verb, operation in operations().items():
@@ -81,22 +81,26 @@ def test_each_admin_operation_requires_its_scope(node: Process) -> None:
         if verb in ("members", "status", "doctor"):
             assert not is_rejected(verb, ""), verb
             continue
-        allowed = {scope, "admin"} | ({"admin:read"} if scope.endswith(":read") else set())
+        allowed = {scope, "microos:admin"} | (
+            {"microos:admin:read"} if scope.endswith(":read") else set()
+        )
         assert is_rejected(verb, ""), verb
         assert is_rejected(verb, tokens["other"]), verb
-        assert is_rejected(verb, tokens["admin:read"]) == ("admin:read" not in allowed), verb
+        assert is_rejected(verb, tokens["microos:admin:read"]) == (
+            "microos:admin:read" not in allowed
+        ), verb
         assert not any(is_rejected(verb, tokens[each]) for each in allowed), verb
 
     # A stream is terminated when its account loses access.
     with (
         ControlClient(
-            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["config:read"]
+            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["microos:config:read"]
         ) as client,
         client.stream("config.watch", path="limits") as states,
     ):
         assert next(states)["value"] is None
         with ControlClient(
-            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["admin"]
+            node.address, cluster=CLUSTER, timeout=5.0, token=tokens["microos:admin"]
         ) as admin:
             admin.call("account.disable", name="ann")
         with pytest.raises(UnauthorizedError):
@@ -106,9 +110,10 @@ def test_each_admin_operation_requires_its_scope(node: Process) -> None:
 def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     # Accounts and their tokens.
     assert (
-        microos("account create Ann --user --scope admin", "correct horse") == "account Ann created"
+        microos("account create Ann --user --scope microos:admin", "correct horse")
+        == "account Ann created"
     )
-    secret = microos("account create billing --scope kv:read --meta team=shop")
+    secret = microos("account create billing --scope microos:kv:read --meta team=shop")
     assert len(secret) == 43
     ann = microos("token issue ann --ttl 5m", "correct horse")
     billing = microos("token issue billing", secret)
@@ -123,14 +128,14 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     # Try the rules out before enforcing them.
     assert "the policy is off" in microos("policy mode enforce")
     microos("policy mode permissive")
-    assert microos("policy allow kv.*/carts --scope kv:read") == (
-        "rule 1 allows kv.*/carts to the scope 'kv:read'"
+    assert microos("policy allow kv.*/carts --scope microos:kv:read") == (
+        "rule 1 allows kv.*/carts to the scope 'microos:kv:read'"
     )
     microos("kv put stock book 1", token=ann)
     trial = microos("policy mode enforce", token=ann)
     assert trial.startswith("2 ")
     assert "kv.write/stock" in trial
-    microos("policy allow kv.*/stock --scope admin", token=ann)
+    microos("policy allow kv.*/stock --scope microos:admin", token=ann)
     assert "kv.write/stock" not in microos("policy denials", token=ann)
     microos("policy mode enforce --yes", token=ann)
 
@@ -140,7 +145,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("kv get stock book", token=billing).startswith("5 ")
     assert microos("kv put carts ann 1", token=billing).startswith("5 ")
     assert microos("policy explain microos.kv.put --account billing", token=ann) == (
-        "denied: the endpoint requires the scope 'kv:write'"
+        "denied: the endpoint requires the scope 'microos:kv:write'"
     )
     assert microos("policy explain kv.read/carts --account billing", token=ann).startswith(
         "allowed: rule 1 "
@@ -153,7 +158,7 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert "use config.read/limits instead" in microos(
         "policy allow config.read/limits.hour", token=ann
     )
-    assert "is the last account" in microos("account update ann --scope kv:read", token=ann)
+    assert "is the last account" in microos("account update ann --scope microos:kv:read", token=ann)
     microos("account disable billing", token=ann)
     assert microos("kv get carts ann", token=billing).startswith("5 ")
     assert microos("token revoke --yes", ann, token=ann) == "token revoked"

@@ -1,7 +1,7 @@
 """Operations on accounts and their access tokens.
 
 Anyone who can change accounts or signing keys could grant themselves every scope, so these
-operations require the `admin` scope. Operations that declare no scope perform their own
+operations require the `microos:admin` scope. Operations that declare no scope perform their own
 authentication.
 """
 
@@ -76,7 +76,9 @@ class TokenClaims(Struct):
 
 
 @operation(
-    "account.list", scope="account:read", show=table("name kind scopes disabled redirects metadata")
+    "account.list",
+    scope="microos:account:read",
+    show=table("name kind scopes disabled redirects metadata"),
 )
 async def list_accounts(node: Node) -> list[AccountSummary]:
     """List all accounts."""
@@ -112,14 +114,14 @@ async def create(
     The secret is shown only once. With --user, the command prompts for a password instead.
 
     Args:
-        scopes: A scope that the account's tokens may carry; `admin` grants access to all commands.
+        scopes: A scope that the account's tokens may carry; `microos:admin` grants all commands.
         user: Create a user account with password login.
         redirects: An allowed OAuth redirect URI for logins through this application.
         metadata: Metadata to include in the account's tokens.
 
     Examples:
         microos account create billing --scope orders:read
-        microos account create ann --user --scope admin
+        microos account create ann --user --scope microos:admin
     """
     generated = await node.auth.accounts.create(
         name,
@@ -196,7 +198,7 @@ async def delete(node: Node, name: AccountName, *, timeout: float) -> AccountCha
     "account.recover",
     scope="",
     mutates=True,
-    confirm="account {name} will be assigned a new secret and granted the admin scope",
+    confirm="account {name} will be assigned a new secret and granted the scope microos:admin",
     show="{secret}",
 )
 async def recover(
@@ -208,9 +210,9 @@ async def recover(
 ) -> AccountSecret:
     """Regain admin access with the cluster secret.
 
-    Use this command if all administrator credentials have been lost. The command grants the `admin`
-    scope to the account NAME, resets the account's secret and prints the new secret. The account is
-    created if it doesn't exist. No token is required.
+    Use this command if all administrator credentials have been lost. The command grants the scope
+    `microos:admin` to the account NAME, resets the account's secret and prints the new secret. The
+    account is created if it doesn't exist. No token is required.
 
     Example:
         microos account recover ann --secret-file secret

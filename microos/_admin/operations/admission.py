@@ -36,7 +36,7 @@ class BackupSecret(Struct):
 
 @operation(
     "cluster.list",
-    scope="node:read",
+    scope="microos:node:read",
     show=table(
         "name state services joined until address node",
         state=lambda row: "revoked" if row["is_revoked"] else "member",

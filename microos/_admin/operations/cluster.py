@@ -59,7 +59,7 @@ class ConsoleAccess(Struct):
 
 @operation(
     "members",
-    scope="node:read",
+    scope="microos:node:read",
     anonymous=True,
     show=table("name address state ready seconds last_seen node labels"),
 )
@@ -106,7 +106,7 @@ def _show_status(status: Any, _: Arguments) -> Output:
     yield TextTable(status["queues"], "name size bound policy drops")
 
 
-@operation("status", scope="node:read", anonymous=True, show=_show_status)
+@operation("status", scope="microos:node:read", anonymous=True, show=_show_status)
 async def status(node: Node) -> NodeStatus:
     """Show a node's readiness, Raft state and statistics.
 
@@ -140,7 +140,7 @@ def _show_findings(findings: Any, _: Arguments) -> Output:
     return lines or ["no problems found"]
 
 
-@operation("doctor", scope="node:read", anonymous=True, show=_show_findings)
+@operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)
 async def doctor(
     node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
 ) -> list[DoctorFinding]:
@@ -163,7 +163,7 @@ async def doctor(
     return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
 
 
-# The returned token grants cluster-wide read access, so the `node:read` scope isn't sufficient.
+# The returned token grants cluster-wide read access, so `microos:node:read` isn't sufficient.
 @operation("console", scope=ADMIN_READ)
 async def console(node: Node) -> ConsoleAccess:
     """Print the URL of the web console.
@@ -182,7 +182,7 @@ async def console(node: Node) -> ConsoleAccess:
 # This is a streaming operation, so that heartbeats prevent a client timeout during a long handover.
 @operation(
     "leave",
-    scope="node:write",
+    scope="microos:node:write",
     before_join=True,
     mutates=False,
     confirm="the node at {node} will permanently leave the cluster",

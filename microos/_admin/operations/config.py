@@ -84,7 +84,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     """The nodes that didn't respond in time, and so haven't validated the value."""
 
 
-@operation("config.list", scope="config:read", show=lambda names, _: names)
+@operation("config.list", scope="microos:config:read", show=lambda names, _: names)
 async def list_documents(node: Node) -> list[str]:
     """List the config documents."""
     return list(node.config.paths())
@@ -92,7 +92,7 @@ async def list_documents(node: Node) -> list[str]:
 
 # Secrets are never sent in plaintext, because the OS user that runs a node can connect to it
 # without the cluster secret. Instead, the CLI decrypts secret values locally.
-@operation("config.get", scope="config:read", binary=True, show=value_only)
+@operation("config.get", scope="microos:config:read", binary=True, show=value_only)
 async def get(
     node: Node,
     path: Path,
@@ -121,7 +121,7 @@ async def get(
     return project(ConfigState, item, path=path)
 
 
-@operation("config.watch", scope="config:read", binary=True, show=value_only)
+@operation("config.watch", scope="microos:config:read", binary=True, show=value_only)
 async def watch(
     node: Node,
     path: Path,
@@ -171,7 +171,9 @@ def _show_written(written: Any, _: Arguments) -> Output:
         )
 
 
-@operation("config.set", scope="config:write", http="PUT /config/{path}", show=_show_written)
+@operation(
+    "config.set", scope="microos:config:write", http="PUT /config/{path}", show=_show_written
+)
 async def set_value(
     node: Node,
     path: Path,
@@ -243,7 +245,7 @@ async def set_value(
 
 @operation(
     "config.delete",
-    scope="config:write",
+    scope="microos:config:write",
     http="DELETE /config/{path}",
     confirm="config {path} will be deleted on all nodes",
     show="{path} deleted",
@@ -270,7 +272,7 @@ async def delete(
 
 @operation(
     "config.history",
-    scope="config:read",
+    scope="microos:config:read",
     not_found=if_empty("no history found for config {name!r}"),
     show=table(
         "version time author deleted reason",
@@ -294,7 +296,10 @@ async def history(
 
 
 @operation(
-    "config.diff", scope="config:read", resource="config.history", show=lambda lines, _: lines
+    "config.diff",
+    scope="microos:config:read",
+    resource="config.history",
+    show=lambda lines, _: lines,
 )
 async def diff(
     node: Node, path: Path, first: HistoryVersion, second: HistoryVersion | None = None
@@ -327,11 +332,13 @@ async def diff(
 
 @operation(
     "config.rollback",
-    scope="config:write",
+    scope="microos:config:write",
     http="POST /config/{path}/rollback",
     # Built-in config documents are normally managed by dedicated commands with their own scopes, so
     # rolling one back requires the admin scope.
-    scope_for=lambda given: ADMIN if given.get("namespace") == "microos" else "config:write",
+    scope_for=lambda given: (
+        ADMIN if given.get("namespace") == "microos" else "microos:config:write"
+    ),
     show=_show_written,
 )
 async def rollback(
@@ -362,7 +369,7 @@ async def rollback(
 
 @operation(
     "config.audit",
-    scope="config:read",
+    scope="microos:config:read",
     show=table("time actor node action target version details", time=time_cell("time")),
 )
 async def audit(
@@ -411,7 +418,7 @@ def _unset_path(sources: Any, arguments: Arguments) -> str:
     return f"config {arguments['path']!r} not found in any source" if is_unset else ""
 
 
-@operation("config.sources", scope="config:read", not_found=_unset_path, show=_show_sources)
+@operation("config.sources", scope="microos:config:read", not_found=_unset_path, show=_show_sources)
 async def sources(
     node: Node, path: Annotated[Name, CliSyntax(complete="documents")] = ""
 ) -> list[ConfigSource]:

@@ -50,7 +50,13 @@ class DocumentValidation(Struct):
     errors: list[ConfigErrorDetail]
 
 
-@view("config.documents", "GET /config", scope="config:read", resource="config.history", local=True)
+@view(
+    "config.documents",
+    "GET /config",
+    scope="microos:config:read",
+    resource="config.history",
+    local=True,
+)
 async def list_documents(node: Node) -> list[DocumentSummary]:
     """List the config documents, with the current version and latest change of each."""
     last = {
@@ -66,7 +72,7 @@ async def list_documents(node: Node) -> list[DocumentSummary]:
 @view(
     "config.document",
     "GET /config/{path}",
-    scope="config:read",
+    scope="microos:config:read",
     resource="config.history",
     local=True,
 )
@@ -82,7 +88,12 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     return DocumentHistory(name, effective.version, value, history, merged)
 
 
-@view("config.validate", "POST /config/{path}/validate", scope="config:read", resource="config.get")
+@view(
+    "config.validate",
+    "POST /config/{path}/validate",
+    scope="microos:config:read",
+    resource="config.get",
+)
 async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
     """Validate a value against the types that running applications declare, without saving it."""
     from microos.config._value import ConfigErrorDetail

@@ -78,7 +78,7 @@ class ClusterSummary(Struct):
     alerts: AlertCounts
 
 
-@view("view.cluster", "GET /cluster", scope="node:read", resource="status", local=True)
+@view("view.cluster", "GET /cluster", scope="microos:node:read", resource="status", local=True)
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name and members, and the authenticated account."""
     from microos._telemetry.process_metrics import microos_version
@@ -139,7 +139,7 @@ class ClusterOverview(Struct):
     events: list[EventNotice]
 
 
-@view("view.overview", "GET /overview", scope="node:read", resource="history")
+@view("view.overview", "GET /overview", scope="microos:node:read", resource="history")
 async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterOverview:
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
@@ -213,7 +213,7 @@ def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]
 
 
-@view("view.metrics", "GET /metrics", scope="node:read", resource="history")
+@view("view.metrics", "GET /metrics", scope="microos:node:read", resource="history")
 async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterCharts:
     """Return charts of calls, the KV store, CPU usage and Raft commits."""
     from statistics import median
@@ -247,7 +247,7 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
     return ClusterCharts(cluster.now - 1000 * span, cluster.now, drawn, annotations_of(cluster))
 
 
-@view("view.changes", "GET /changes", scope="node:read", resource="status", readers=64)
+@view("view.changes", "GET /changes", scope="microos:node:read", resource="status", readers=64)
 async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[list[str]]:
     """Stream change notifications, so that clients know which API resources to refetch.
 

@@ -68,7 +68,7 @@ class DatabaseDeregistered(Struct):
     database: str
 
 
-@operation("db", scope="db:read", command=None, show=table("database kind node health"))
+@operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
 async def databases(node: Node) -> list[ServedBy]:
     """List all databases with the nodes that serve them."""
     return list(node.db.all())
@@ -76,7 +76,7 @@ async def databases(node: Node) -> list[ServedBy]:
 
 @operation(
     "db.tables",
-    scope="db:read",
+    scope="microos:db:read",
     http="GET /databases/{database}",
     resource="db",
     command=None,
@@ -90,7 +90,7 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
 
 @operation(
     "db.read",
-    scope="db:read",
+    scope="microos:db:read",
     http="GET /databases/{database}/{table}/{id:path}",
     show=value_only,
     not_found=if_empty("record {id!r} not found in table {table!r}"),
@@ -111,7 +111,7 @@ async def read(
 
 @operation(
     "db.search",
-    scope="db:read",
+    scope="microos:db:read",
     show=lambda record, _: [f"{record['id']} {json_text(record['value'])}"],
 )
 async def search(
@@ -153,7 +153,7 @@ async def search(
             return
 
 
-@operation("db.count", scope="db:read", show="{count}")
+@operation("db.count", scope="microos:db:read", show="{count}")
 async def count(
     node: Node, database: DatabaseName, table: TableName, where: Conditions = {}, *, timeout: float
 ) -> RecordCount:
@@ -170,7 +170,7 @@ async def count(
 
 @operation(
     "db.put",
-    scope="db:write",
+    scope="microos:db:write",
     http="PUT /databases/{database}/{table}/{id:path}",
     show="{table} {id} is at version {version}",
 )
@@ -203,7 +203,7 @@ async def put(
 
 @operation(
     "db.delete",
-    scope="db:write",
+    scope="microos:db:write",
     http="DELETE /databases/{database}/{table}/{id:path}",
     confirm="record {id} will be deleted from {table}",
     show="{table} {id} deleted",
@@ -230,7 +230,7 @@ async def delete(
 
 @operation(
     "db.deregister",
-    scope="db:write",
+    scope="microos:db:write",
     confirm="the name {database} will be released for reuse by another database",
     show="database {database} deregistered",
 )
@@ -251,7 +251,7 @@ class DatabaseTraffic(CallRates):
     nodes: list[ServedBy]
 
 
-@view("db.traffic", "GET /databases", scope="db:read", resource="db.search")
+@view("db.traffic", "GET /databases", scope="microos:db:read", resource="db.search")
 async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[DatabaseTraffic]:
@@ -272,7 +272,7 @@ class RecordPage(Struct):
     """The `after` value for the next page, or an empty string if this is the last page."""
 
 
-@view("db.page", "GET /databases/{database}/{table}", scope="db:read", resource="db.search")
+@view("db.page", "GET /databases/{database}/{table}", scope="microos:db:read", resource="db.search")
 async def read_page(
     node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
 ) -> RecordPage:

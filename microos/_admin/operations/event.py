@@ -97,7 +97,10 @@ class RetentionPolicy(Struct):
 
 
 @operation(
-    "publish", scope="event:write", http="POST /messages/{topic}", show="{subscribers} subscribers"
+    "publish",
+    scope="microos:event:write",
+    http="POST /messages/{topic}",
+    show="{subscribers} subscribers",
 )
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:
     """Publish a transient message to a topic.
@@ -114,7 +117,7 @@ async def publish_message(node: Node, topic: TopicName, message: Json) -> Messag
 
 @operation(
     "subscribe",
-    scope="event:read",
+    scope="microos:event:read",
     show=lambda item, _: [f"{item['topic']} {json_text(item['message'])}"],
 )
 async def subscribe(
@@ -140,7 +143,7 @@ async def subscribe(
             yield MessageReceived(message.topic, message.value)
 
 
-@operation("event.publish", scope="event:write", show="{id}")
+@operation("event.publish", scope="microos:event:write", show="{id}")
 async def publish(
     node: Node, topic: TopicName, value: Json, *, key: str = "", id: str = "", timeout: float
 ) -> EventPublished:
@@ -182,7 +185,7 @@ def _show_event(event: Any, _: Arguments) -> Output:
 
 @operation(
     "event.tail",
-    scope="event:read",
+    scope="microos:event:read",
     http="GET /events/tail",
     cloudevents=True,
     readers=64,
@@ -217,7 +220,11 @@ async def tail(
 
 
 @operation(
-    "event.search", scope="event:read", http="GET /events", cloudevents=True, show=_show_event
+    "event.search",
+    scope="microos:event:read",
+    http="GET /events",
+    cloudevents=True,
+    show=_show_event,
 )
 async def search(
     node: Node,
@@ -260,7 +267,7 @@ async def search(
         yield _make_encodable(event, caller)
 
 
-@operation("event.chain", scope="event:read", show=_show_event)
+@operation("event.chain", scope="microos:event:read", show=_show_event)
 async def chain(
     node: Node, key: Annotated[str, Meta(min_length=1)], *, caller: AdminCaller
 ) -> AsyncIterator[Event[Any]]:
@@ -273,7 +280,9 @@ async def chain(
         yield _make_encodable(event, caller)
 
 
-@operation("event.groups", scope="event:read", show=table("name patterns consumers lag failing"))
+@operation(
+    "event.groups", scope="microos:event:read", show=table("name patterns consumers lag failing")
+)
 async def groups(node: Node) -> list[GroupInfo]:
     """List the consumer groups and their lag.
 
@@ -288,7 +297,7 @@ async def groups(node: Node) -> list[GroupInfo]:
 
 @operation(
     "event.retry",
-    scope="event:write",
+    scope="microos:event:write",
     http="POST /streams/{topic}/retry",
     show="dead letters republished: {count}",
 )
@@ -305,7 +314,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
 
 @operation(
     "event.delete_group",
-    scope="event:write",
+    scope="microos:event:write",
     http="DELETE /groups/{group}",
     confirm="consumer group {group} and its offsets will be deleted",
     show="consumer group {group} deleted",
@@ -341,7 +350,7 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
 
 @operation(
     "event.retention",
-    scope="event:write",
+    scope="microos:event:write",
     http="PUT /retention",
     confirm="events that exceed the new retention limits will be deleted",
     confirm_if=lambda given: given["seconds"] is not None or given["size"] is not None,
@@ -386,7 +395,11 @@ class NewEvent(Struct):
 
 
 @view(
-    "event.batch", "POST /events", scope="event:write", resource="event.publish", cloudevents=True
+    "event.batch",
+    "POST /events",
+    scope="microos:event:write",
+    resource="event.publish",
+    cloudevents=True,
 )
 async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCaller) -> None:
     """Publish durable events. They are deduplicated by ID, so the request is safe to retry."""
@@ -431,7 +444,9 @@ class TopicList(Struct):
     """The consumer groups that don't subscribe to any of these topics."""
 
 
-@view("event.topics", "GET /streams", scope="event:read", resource="event.search", local=True)
+@view(
+    "event.topics", "GET /streams", scope="microos:event:read", resource="event.search", local=True
+)
 async def list_topics(node: Node) -> TopicList:
     """Return the topics of the most recent events, with their consumer groups."""
     from microos.event._chunk import EventFilter

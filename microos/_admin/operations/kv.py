@@ -75,7 +75,9 @@ def _check_condition(arguments: Arguments) -> None:
 
 
 @operation(
-    "kv.list", scope="kv:read", show=lambda names, _: names or [StderrNotice("no buckets found")]
+    "kv.list",
+    scope="microos:kv:read",
+    show=lambda names, _: names or [StderrNotice("no buckets found")],
 )
 async def list_buckets(node: Node, *, timeout: float) -> list[str]:
     """List the buckets that contain keys."""
@@ -83,7 +85,9 @@ async def list_buckets(node: Node, *, timeout: float) -> list[str]:
 
 
 @operation(
-    "kv.scan", scope="kv:read", show=lambda item, _: [f"{item['key']} {json_text(item['value'])}"]
+    "kv.scan",
+    scope="microos:kv:read",
+    show=lambda item, _: [f"{item['key']} {json_text(item['value'])}"],
 )
 async def scan(
     node: Node, bucket: BucketName, prefix: Annotated[str, Meta(max_length=limits.KV_KEY_MAX)] = ""
@@ -102,7 +106,7 @@ async def scan(
 
 @operation(
     "kv.get",
-    scope="kv:read",
+    scope="microos:kv:read",
     http="GET /store/{bucket}/{key:path}",
     is_absent=lambda state: state.version == "0",
     not_found=lambda state, _: (
@@ -133,7 +137,7 @@ async def get(
     return _state(bucket, key, item)
 
 
-@operation("kv.watch", scope="kv:read", show=value_only)
+@operation("kv.watch", scope="microos:kv:read", show=value_only)
 async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeyState]:
     """Print the value of a key each time it changes.
 
@@ -147,7 +151,7 @@ async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeySt
 
 @operation(
     "kv.put",
-    scope="kv:write",
+    scope="microos:kv:write",
     http="PUT /store/{bucket}/{key:path}",
     show="{bucket} {key} is at version {version}",
     check=_check_condition,
@@ -191,7 +195,9 @@ async def put(
     return KeyWritten(bucket, key, str(version))
 
 
-@operation("kv.incr", scope="kv:write", http="POST /counters/{bucket}/{key:path}", show="{value}")
+@operation(
+    "kv.incr", scope="microos:kv:write", http="POST /counters/{bucket}/{key:path}", show="{value}"
+)
 async def increment(
     node: Node,
     bucket: BucketName,
@@ -217,7 +223,7 @@ async def increment(
 
 @operation(
     "kv.delete",
-    scope="kv:write",
+    scope="microos:kv:write",
     http="DELETE /store/{bucket}/{key:path}",
     confirm="key {key} will be deleted from {bucket}",
     show="{bucket} {key} deleted",
@@ -266,7 +272,7 @@ class StoreSummary(CallRates):
     buckets: list[BucketSummary]
 
 
-@view("kv.summary", "GET /store", scope="kv:read", resource="kv.get")
+@view("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.get")
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the KV store's replication state, traffic and buckets."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
@@ -306,7 +312,7 @@ class KeyPage(Struct):
     """The `after` value for the next page, or null if this is the last page."""
 
 
-@view("kv.keys", "GET /store/{bucket}", scope="kv:read", resource="kv.get")
+@view("kv.keys", "GET /store/{bucket}", scope="microos:kv:read", resource="kv.get")
 async def list_keys(
     node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
 ) -> KeyPage:

@@ -25,7 +25,7 @@ class LockHeld(Struct):
     """The fencing token."""
 
 
-@operation("lock", scope="lock:write", mutates=False)
+@operation("lock", scope="microos:lock:write", mutates=False)
 async def hold(
     node: Node,
     name: Annotated[LockName, Meta(min_length=1)],
@@ -71,7 +71,7 @@ async def hold(
 
 @operation(
     "locks",
-    scope="lock:read",
+    scope="microos:lock:read",
     http="GET /locks",
     local=True,
     not_found=if_empty("lock {name!r} is not held", only_with="name"),

@@ -45,7 +45,7 @@ class NodeDetail(Struct):
     uptime_s: float | None = None
 
 
-@view("view.nodes", "GET /nodes", scope="node:read", resource="members")
+@view("view.nodes", "GET /nodes", scope="microos:node:read", resource="members")
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()
@@ -117,7 +117,7 @@ class RaftGroupLag(Struct):
     members: list[RaftMemberLag]
 
 
-@view("view.raft", "GET /raft", scope="node:read", resource="status")
+@view("view.raft", "GET /raft", scope="microos:node:read", resource="status")
 async def raft_group(node: Node, span: Period = 900, *, caller: AdminCaller) -> RaftGroupLag:
     """Return the voters and learners of the Raft group, with their replication lag."""
     cluster = await ClusterView.with_traffic(caller, span)

@@ -103,7 +103,7 @@ def _show_rules(policy: Any, _: Arguments) -> Output:
         )
 
 
-@operation("policy.list", scope="policy:read", show=_show_rules)
+@operation("policy.list", scope="microos:policy:read", show=_show_rules)
 async def list_rules(node: Node) -> PolicyRules:
     """Show the policy mode and the rules, in order of precedence."""
     return PolicyRules(
@@ -221,7 +221,9 @@ def _show_verdict(verdict: Any, arguments: Arguments) -> Output:
     yield text
 
 
-@operation("policy.explain", scope="policy:read", http="POST /access/explain", show=_show_verdict)
+@operation(
+    "policy.explain", scope="microos:policy:read", http="POST /access/explain", show=_show_verdict
+)
 async def explain(
     node: Node, resource: str, *, account: str = "", source: Source = "", scope: str | None = None
 ) -> PolicyVerdict:
@@ -247,7 +249,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
     yield from missing_notice(report["missing"])
 
 
-@operation("policy.denials", scope="policy:read", show=_show_denials)
+@operation("policy.denials", scope="microos:policy:read", show=_show_denials)
 async def denials(node: Node, *, timeout: float) -> ClusterDenials:
     """List the requests that the policy denied or would deny.
 

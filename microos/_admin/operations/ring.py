@@ -66,7 +66,12 @@ def _show_ring(ring: Any, _: Arguments) -> Output:
 
 
 @operation(
-    "ring", scope="ring:read", http="GET /ring", local=True, command="ring show", show=_show_ring
+    "ring",
+    scope="microos:ring:read",
+    http="GET /ring",
+    local=True,
+    command="ring show",
+    show=_show_ring,
 )
 async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """Show the ring's epoch, members and replication state.
@@ -129,7 +134,7 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
 
 @operation(
     "ring.force_remove",
-    scope="ring:write",
+    scope="microos:ring:write",
     confirm="data stored only on {member} will be permanently lost",
     show="{member} removed from the ring (replica owners removed: {owners})",
 )

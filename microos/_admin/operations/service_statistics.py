@@ -38,7 +38,7 @@ class ServiceMap(Struct):
     edges: list[CallEdge]
 
 
-@view("view.service_map", "GET /service-map", scope="node:read", resource="history")
+@view("view.service_map", "GET /service-map", scope="microos:node:read", resource="history")
 async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
     """Return the services and the calls between them."""
     cluster = await ClusterView.with_traffic(caller, span)
@@ -70,7 +70,7 @@ class ServiceTraffic(CallHistory):
     instances_up: int
 
 
-@view("view.services", "GET /services", scope="service:read", resource="services")
+@view("view.services", "GET /services", scope="microos:service:read", resource="services")
 async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[ServiceTraffic]:
@@ -127,7 +127,7 @@ class ServiceDetail(ServiceTraffic):
     alerts: list[Alert]
 
 
-@view("view.service", "GET /services/{name}", scope="service:read", resource="services")
+@view("view.service", "GET /services/{name}", scope="microos:service:read", resource="services")
 async def describe(
     node: Node, name: str, span: Period = 900, *, caller: AdminCaller
 ) -> ServiceDetail:

@@ -88,7 +88,7 @@ def _catalog(columns: str) -> Renderer:
 
 @operation(
     "services",
-    scope="service:read",
+    scope="microos:service:read",
     command=None,
     show=_catalog("service health instances endpoints"),
 )
@@ -109,7 +109,7 @@ async def services(node: Node) -> list[ServiceSummary]:
 
 @operation(
     "instances",
-    scope="service:read",
+    scope="microos:service:read",
     command=None,
     not_found=if_empty("no instance of service {service!r} found"),
     show=_catalog("service version address state health name endpoints labels"),
@@ -131,7 +131,7 @@ def _show_changes(changes: Any, _: Arguments) -> Output:
     yield TextTable(rows, columns, time=time_cell("time", "%H:%M:%S"))
 
 
-@operation("changes", scope="service:read", command=None, show=_show_changes)
+@operation("changes", scope="microos:service:read", command=None, show=_show_changes)
 async def changes(
     node: Node,
     service: ServiceName = "",
@@ -146,7 +146,7 @@ async def changes(
 
 @operation(
     "schema",
-    scope="service:read",
+    scope="microos:service:read",
     show=lambda schemas, _: [msgspec.json.format(json_text(schemas))],
 )
 async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
@@ -173,7 +173,7 @@ def _show_health(report: Any, _: Arguments) -> Output:
     yield from missing_notice(report["missing"])
 
 
-@operation("health", scope="service:read", show=_show_health)
+@operation("health", scope="microos:service:read", show=_show_health)
 async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
     """Show the health of services and their failing checks.
 
@@ -189,7 +189,9 @@ async def health(node: Node, service: ServiceName = "", *, timeout: float) -> He
     return HealthReport(matching, checked.checks, checked.missing)
 
 
-@operation("call", scope="service:write", show=lambda result, _: [msgspec.json.encode(result)])
+@operation(
+    "call", scope="microos:service:write", show=lambda result, _: [msgspec.json.encode(result)]
+)
 async def call(
     node: Node,
     endpoint: EndpointName,
@@ -237,7 +239,7 @@ async def call(
             yield msgspec.json.decode(item)
 
 
-@operation("routes", scope="route:read", command=None, show=table("service version share"))
+@operation("routes", scope="microos:route:read", command=None, show=table("service version share"))
 async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
     """List the traffic splits of one service or of all services."""
     return [
@@ -248,7 +250,7 @@ async def routes(node: Node, service: ServiceName = "") -> list[TrafficShare]:
     ]
 
 
-@operation("route", scope="route:write", http="PUT /traffic/{service}", command=None)
+@operation("route", scope="microos:route:write", http="PUT /traffic/{service}", command=None)
 async def split(
     node: Node, service: ServiceName, shares: dict[str, float], *, timeout: float
 ) -> Acknowledged:
@@ -259,7 +261,7 @@ async def split(
 
 @operation(
     "explain",
-    scope="route:read",
+    scope="microos:route:read",
     command=None,
     not_found=if_empty("no instance found for endpoint {endpoint!r}"),
     show=table("node version zone score reasons"),

@@ -67,7 +67,7 @@ class TraceTree(Struct):
     missing: tuple[str, ...]
 
 
-@operation("logs", scope="log:read", http="GET /logs")
+@operation("logs", scope="microos:log:read", http="GET /logs")
 async def logs(
     node: Node,
     *,
@@ -129,7 +129,7 @@ def _member_name(node: Node, name_or_id: str) -> str:
     raise RejectedError(f"node {name_or_id!r} not found; `microos members` lists the nodes")
 
 
-@view("logs.tail", "GET /logs/tail", scope="log:read", resource="logs")
+@view("logs.tail", "GET /logs/tail", scope="microos:log:read", resource="logs")
 async def tail_logs(
     node: Node,
     service: ServiceName = "",
@@ -158,7 +158,7 @@ async def tail_logs(
 
 @operation(
     "log.level",
-    scope="log:write",
+    scope="microos:log:write",
     http="PUT /log-levels/{logger}",
     show=lambda _, given: [f"{given['logger']} {given['level']}"],
 )
@@ -186,7 +186,9 @@ async def set_level(
     return LogLevelSet(logger, chosen)
 
 
-@operation("metrics", scope="metrics:read", command=None, show=table("name kind labels help"))
+@operation(
+    "metrics", scope="microos:metrics:read", command=None, show=table("name kind labels help")
+)
 async def list_metrics(node: Node) -> list[MetricDescription]:
     """List the metrics that are registered on this node."""
     families = sorted(node.metrics.collect(), key=lambda family: family.name)
@@ -199,7 +201,7 @@ def _show_total(total: Any, _: Arguments) -> Output:
     yield from missing_notice(total["missing"])
 
 
-@operation("metrics.cluster", scope="metrics:read", command=None, show=_show_total)
+@operation("metrics.cluster", scope="microos:metrics:read", command=None, show=_show_total)
 async def sum_metric(
     node: Node,
     name: Annotated[str, Meta(min_length=1, max_length=limits.LABEL_LENGTH)],
@@ -215,7 +217,7 @@ async def sum_metric(
     return total
 
 
-@operation("history", scope="node:read", command=None, binary=True)
+@operation("history", scope="microos:node:read", command=None, binary=True)
 async def history(node: Node, *, timeout: float) -> TrafficHistory:
     """Return the latest traffic report from every node."""
     return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
@@ -232,7 +234,7 @@ def _show_traces(matches: Any, _: Arguments) -> Output:
     yield from missing_notice(matches["missing"])
 
 
-@operation("traces", scope="trace:read", http="GET /traces", show=_show_traces)
+@operation("traces", scope="microos:trace:read", http="GET /traces", show=_show_traces)
 async def search_traces(
     node: Node,
     *,
@@ -296,7 +298,7 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
 
 @operation(
     "trace",
-    scope="trace:read",
+    scope="microos:trace:read",
     http="GET /traces/{id}",
     is_absent=lambda trace: not trace.spans,
     not_found=if_empty("trace {id} not found; it may have expired", field="spans"),

@@ -9,7 +9,7 @@ export const useCluster = () => useContext(ClusterContext);
 // Returns whether the logged-in account has a scope. The node's own token is read-only.
 export function useScope(scope) {
   const scopes = useCluster()?.user.scopes ?? [];
-  return scopes.includes("admin") || scopes.includes(scope);
+  return scopes.includes("microos:admin") || scopes.includes(scope);
 }
 
 // The time range of charts and searches, as [seconds, setSeconds].

@@ -260,8 +260,10 @@ def test_the_keyboard_reaches_everything(console: Console) -> None:
 
 def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -> None:
     node, page = console.node, console.page
-    node.auth.accounts.create("ann", secret="correct horse", scopes=["admin"], user=True)
-    node.auth.accounts.create("console", secret="", scopes=["admin"], redirects=[console.url])
+    node.auth.accounts.create("ann", secret="correct horse", scopes=["microos:admin"], user=True)
+    node.auth.accounts.create(
+        "console", secret="", scopes=["microos:admin"], redirects=[console.url]
+    )
     node.config.set("quota", {"per_minute": 600})
     node.config.value("quota", dict[str, int])  # This application declares the type.
     show(page, "overview")

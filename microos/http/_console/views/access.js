@@ -133,7 +133,7 @@ function Accounts({ accounts }) {
     return html`
       <${EmptyState}
         title="No accounts yet"
-        example="microos account create ann --user --scope admin"
+        example="microos account create ann --user --scope microos:admin"
       >
         Without accounts, this console is read-only.
       <//>

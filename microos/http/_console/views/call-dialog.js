@@ -142,12 +142,12 @@ function Fields({ schema, definitions, value, errors, prefix = "", onChange }) {
 
 function CallButton({ name, idempotent, pending }) {
   const cluster = useCluster();
-  const canCall = useScope("service:write");
+  const canCall = useScope("microos:service:write");
   const [typed, setTyped] = useState("");
   if (!canCall) {
     return html`
       <p class="note">
-        To call endpoints, log in with an account that has the service:write scope.
+        To call endpoints, log in with an account that has the microos:service:write scope.
       </p>
     `;
   }

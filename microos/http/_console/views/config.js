@@ -45,7 +45,7 @@ function useValidation(name, version, draft) {
 }
 
 function ValidationStatus({ syntaxError, errors, changed }) {
-  const canWrite = useScope("config:write");
+  const canWrite = useScope("microos:config:write");
   if (syntaxError)
     return html`
       <span class="error">Invalid JSON: ${syntaxError}</span>
@@ -62,11 +62,11 @@ function ValidationStatus({ syntaxError, errors, changed }) {
   }
   if (changed) return errors ? "The value is valid for all running services." : "Validating…";
   if (canWrite) return "The value is validated as you type.";
-  return "To change the value, log in with an account that has the config:write scope.";
+  return "To change the value, log in with an account that has the microos:config:write scope.";
 }
 
 function Editor({ name, text, changed, validation, onInput, onDiscard, onReview }) {
-  const canWrite = useScope("config:write");
+  const canWrite = useScope("microos:config:write");
   const { syntaxError, errors } = validation;
   const lineNumbers = text.split("\n").map((_, i) => i + 1);
   const reviewButton = html`
@@ -153,7 +153,7 @@ function Conflict({ doc, onShowDiff, onOverwrite, onDiscard }) {
 }
 
 function History({ entries, onShowDiff, onRollBack }) {
-  const canWrite = useScope("config:write");
+  const canWrite = useScope("microos:config:write");
   const renderEntry = (entry, i) => {
     const showDiff = html`
       <button class="link" onClick=${() => onShowDiff(i)}>Show diff</button>
@@ -186,7 +186,7 @@ function History({ entries, onShowDiff, onRollBack }) {
 }
 
 function DiffDialog({ entry, previous, onRollBack, onClose }) {
-  const canWrite = useScope("config:write");
+  const canWrite = useScope("microos:config:write");
   if (!entry || !previous) return null;
   const rollBack = html`
     <button class="btn primary" onClick=${() => onRollBack(previous)}>

@@ -77,7 +77,7 @@ function readOnlyReason(versionCount, canWrite) {
     return "To split the traffic between more than two versions, use the microos route command.";
   }
   if (versionCount === 2 && canWrite) return null;
-  return "To change the split, log in with an account that has the route:write scope.";
+  return "To change the split, log in with an account that has the microos:route:write scope.";
 }
 
 export function TrafficSplit({ service }) {
@@ -85,7 +85,7 @@ export function TrafficSplit({ service }) {
     version,
     Math.round(share * 100),
   ]);
-  const hint = readOnlyReason(shares.length, useScope("route:write"));
+  const hint = readOnlyReason(shares.length, useScope("microos:route:write"));
   const readOnly = html`
     <${SplitBar} shares=${shares} />
     <p class="dim" style="margin-top:.5rem">${hint}</p>
