@@ -182,13 +182,16 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 @custom("config get")
 @click.option("--reveal", is_flag=True, help="Decrypt secrets, which requires the cluster secret.")
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
-    state = target.call("config.get", path=path, sealed=reveal, **options)
     if reveal:
-        from microos.config._secrets import resolve, secret_reader  # Only needed for --reveal.
+        from microos.config._paths import DEFAULT, document_name  # Only needed for --reveal.
+        from microos.config._secrets import resolve, secret_reader
 
-        state["value"] = resolve(
-            state["value"], [], secret_reader("decrypted", target.keyring(), path)
-        )
+        # Fetch the whole document, because decrypting a secret requires its location.
+        state = target.call("config.get", path=document_name(path), sealed=True, **options)
+        reader = secret_reader("decrypted", target.keyring(), DEFAULT)
+        state |= {"path": path, "value": resolve(state["value"], path, reader)}
+    else:
+        state = target.call("config.get", path=path, **options)
     if state["value"] is None and not _config_exists(target, path):
         if target.as_json:
             print_json(state)

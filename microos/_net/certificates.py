@@ -38,9 +38,9 @@ from urllib.parse import quote, unquote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -57,6 +57,10 @@ SERIAL_BITS = 64
 
 ENCRYPTED_PREFIX = "microos:"
 """The URI scheme that marks an encrypted subject alternative name."""
+
+_NAME_CONTEXT = ("certificate name",)
+
+_HPKE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 _BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
@@ -102,7 +106,8 @@ def service_of(names: Sequence[tuple[str, str]]) -> str:
 
 def encrypt_uri(uri: str, keyring: Keyring, nonce: bytes) -> str:
     """Encrypt a certificate name so that only holders of a cluster key can read it."""
-    return ENCRYPTED_PREFIX + urlsafe_b64encode(keyring.encrypt_value(uri.encode(), nonce)).decode()
+    ciphertext = keyring.encrypt_value(uri.encode(), nonce, _NAME_CONTEXT)
+    return ENCRYPTED_PREFIX + urlsafe_b64encode(ciphertext).decode()
 
 
 def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequence[tuple[str, str]]:
@@ -116,7 +121,7 @@ def decrypt_names(names: Sequence[tuple[str, str]], keyring: Keyring) -> Sequenc
             (
                 kind,
                 keyring.decrypt_value(
-                    urlsafe_b64decode(name.removeprefix(ENCRYPTED_PREFIX))
+                    urlsafe_b64decode(name.removeprefix(ENCRYPTED_PREFIX)), _NAME_CONTEXT
                 ).decode(),
             )
             for kind, name in names
@@ -214,17 +219,14 @@ class MemberKey:
         """Sign `data` and return a 64-byte signature that can be verified with `is_signed`."""
         return self._signing.sign(data)
 
-    def decrypt(self, ciphertext: bytes) -> bytes:
+    def decrypt(self, ciphertext: bytes, info: bytes) -> bytes:
         """Decrypt data that `encrypt_for` encrypted for this member.
 
         Raises:
-            DecryptionError: If the data was encrypted for a different member.
+            DecryptionError: If the data was encrypted for a different member, or with other `info`.
         """
         try:
-            sender = ciphertext[:32]
-            shared = self._exchange_key.exchange(X25519PublicKey.from_public_bytes(sender))
-            cipher = _one_time_cipher(shared, sender, self._exchange_public_key())
-            return cipher.decrypt(bytes(12), ciphertext[32:], None)
+            return _HPKE.decrypt(ciphertext, self._exchange_key, info)
         except (InvalidTag, ValueError) as error:
             raise DecryptionError("the data wasn't encrypted for this node") from error
 
@@ -238,27 +240,20 @@ def is_signed(member: bytes, data: bytes, signature: bytes) -> bool:
     return True
 
 
-def encrypt_for(member: bytes, data: bytes, secret: bytes) -> bytes:
-    """Encrypt data so that only the given member can decrypt it.
+def encrypt_for(member: bytes, data: bytes, info: bytes) -> bytes:
+    """Encrypt data with HPKE (RFC 9180), so that only the given member can decrypt it.
 
-    The result is an ephemeral X25519 public key followed by the ciphertext, and is 48 bytes longer
-    than `data`.
+    The ephemeral key comes from the operating system even in the simulator. Runs are reproducible
+    nonetheless, because the result is always 48 bytes longer than `data` and only travels over TLS.
 
     Args:
         member: The recipient's `MemberKey.public`. If this key is invalid, the result is empty.
-        secret: 32 random bytes, which must not be reused.
+        info: The purpose of the data, which the recipient must pass to `MemberKey.decrypt`.
     """
-    own, public = X25519PrivateKey.from_private_bytes(secret), member[32:]
     try:
-        shared = own.exchange(X25519PublicKey.from_public_bytes(public))
+        return _HPKE.encrypt(data, X25519PublicKey.from_public_bytes(member[32:]), info)
     except ValueError:
         return b""  # Raising would let a faulty member block its own revocation.
-    sender = own.public_key().public_bytes_raw()
-    return sender + _one_time_cipher(shared, sender, public).encrypt(bytes(12), data, None)
-
-
-def _one_time_cipher(shared: bytes, sender: bytes, receiver: bytes) -> AESGCM:
-    return AESGCM(hashlib.sha256(b"microos seal 1" + shared + sender + receiver).digest())
 
 
 def _authority_name(id: int) -> x509.Name:

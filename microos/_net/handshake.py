@@ -137,6 +137,8 @@ class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     changes: int
     """The number of changes made to the member registry so far."""
     members: tuple[RegisteredMember, ...]
+    exposed: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The number of secrets, counting from the oldest, that a revoked member knows."""
 
 
 class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):

@@ -45,6 +45,8 @@ MACHINES = (config.NUMBER, accounts.NUMBER)
 BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
+_CONTEXT = ("backup",)
+
 
 class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first chunk of a backup."""
@@ -120,7 +122,7 @@ async def backup(
     data: bytes = await node.runtime.work(partial(encode_snapshot, mark, chunks))
     if node.keyring is None:
         return data
-    encrypt = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12))
+    encrypt = partial(node.keyring.encrypt_value, data, node.runtime.entropy(12), _CONTEXT)
     encrypted: bytes = await node.runtime.work(encrypt)
     return encrypted
 
@@ -157,7 +159,7 @@ def _decode_backup(
                 "label that were used to create the backup"
             )
         try:
-            data = node.keyring.decrypt_value(data)
+            data = node.keyring.decrypt_value(data, _CONTEXT)
         except DecryptionError as error:
             raise DecryptionError(
                 "the file was encrypted with a different secret or cluster label; start the nodes "

@@ -9,7 +9,7 @@
 | key ID, 1..255 | 1 + first byte of SHA-256("microos key id 1" + key) mod 255 | selecting the key |
 | sender subkey | HKDF, info = "microos gossip 1" + 8-byte boot ID | datagrams |
 | certificate authority seed | HKDF, info = "microos ca 1" | certificates |
-| stored value subkey | HKDF, info = "microos config 1" | config secrets, certificates |
+| stored value subkey | HKDF, info = "microos config 1" | `encrypt_value` |
 
 HKDF is HKDF-SHA256 over the key, salted with the cluster label.
 
@@ -18,6 +18,10 @@ followed by the packet counter, and the associated data is the packet header. Ea
 a single run of a single process, so nonces never repeat, whereas a shared key with random nonces
 would approach GCM's limit of 2^32 packets within a month. Anyone who holds a cluster key can
 impersonate any member.
+
+A stored value is encrypted with AES-256-GCM too. Its associated data is its *context*: the value's
+purpose and location, such as `("signing key", key_id)`. A ciphertext that is moved elsewhere
+therefore fails authentication.
 
 A subkey is cached only after a packet from its sender has been authenticated, so a packet from an
 outsider costs one key derivation and no memory. `cryptography` is imported when the first `Keyring`
@@ -35,6 +39,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from microos._base import limits
+from microos._base.codec import encode
 from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 
@@ -42,8 +47,8 @@ from microos.errors import RemoteProtocolError
 class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with one of this cluster's keys.
 
-    `reason` is `plain`, `encrypted` (this node has no key), `unknown_key`, `forged` or
-    `unauthenticated`.
+    `reason` is `plain`, `encrypted` (this node has no key), `unknown_key`, `forged`,
+    `exposed` (a revoked member knows the key) or `unauthenticated`.
     """
 
     reason = "forged"
@@ -111,9 +116,11 @@ class Keyring:
         keys: The result of `parse_keys`.
         label: The cluster label. Clusters with different labels can't decrypt each other's traffic,
             even if they share a key.
+        exposed: The number of keys at the end of `keys` that a revoked member knows. They can still
+            decrypt old data, but no longer prove who encrypted it.
     """
 
-    def __init__(self, keys: Sequence[bytes], label: str) -> None:
+    def __init__(self, keys: Sequence[bytes], label: str, exposed: int = 0) -> None:
         # Import lazily, so that `cryptography` is only loaded if a cluster secret is configured.
         # This happens before the node opens any sockets.
         from cryptography.exceptions import InvalidTag
@@ -131,7 +138,9 @@ class Keyring:
         self._ciphers: dict[tuple[int, BootId], Any] = {}
         self.version = 0
         """Incremented by `replace`, to invalidate objects derived from the keys."""
-        self.replace(keys)
+        self.on_change: list[Callable[[], None]] = []
+        """Callbacks that run after each `replace`."""
+        self.replace(keys, exposed)
 
     def __repr__(self) -> str:
         return (
@@ -148,13 +157,16 @@ class Keyring:
         """The primary key."""
         return self._keys[self.primary_id]
 
-    def replace(self, keys: Sequence[bytes]) -> None:
+    def replace(self, keys: Sequence[bytes], exposed: int = 0) -> None:
         """Switch to `keys`, primary key first. Open connections are not affected."""
-        assert 0 < len(keys) <= limits.KEYS_MAX
+        assert 0 <= exposed < len(keys) <= limits.KEYS_MAX
         self._keys = {key_id(key): key for key in keys}
         assert len(self._keys) == len(keys)
+        self._exposed = frozenset(map(key_id, keys[len(keys) - exposed :]))
         self._ciphers.clear()
         self.version += 1
+        for callback in self.on_change:
+            callback()
 
     def encrypt(self, sender: BootId, counter: int, head: bytes, payload: bytes) -> bytes:
         """Encrypt a datagram's payload with the primary key, which adds 16 bytes.
@@ -188,31 +200,41 @@ class Keyring:
         self._remember((key, sender), cipher)
         return payload
 
-    def encrypt_value(self, data: bytes, nonce: bytes) -> bytes:
+    def encrypt_value(self, data: bytes, nonce: bytes, context: Sequence[str]) -> bytes:
         """Encrypt a value for storage. The result consists of the key ID, nonce and ciphertext.
 
         Args:
             nonce: 12 random bytes. Random nonces are safe here because there are far fewer than
                 2^32 stored values.
+            context: The value's purpose, followed by its location. It isn't stored, so the caller
+                must pass the same context to `decrypt_value`.
         """
         cipher = self._cipher(self._derive(self._keys[self.primary_id], _STORED_VALUE_INFO))
-        ciphertext: bytes = cipher.encrypt(nonce, data, None)
+        ciphertext: bytes = cipher.encrypt(nonce, data, encode(context))
         return bytes([self.primary_id]) + nonce + ciphertext
 
-    def decrypt_value(self, ciphertext: bytes) -> bytes:
-        """Decrypt the result of `encrypt_value`.
+    def decrypt_value(
+        self, ciphertext: bytes, context: Sequence[str], *, allow_exposed: bool = False
+    ) -> bytes:
+        """Authenticate and decrypt the result of `encrypt_value`.
+
+        Args:
+            allow_exposed: Whether to accept a value that a revoked member could have forged.
 
         Raises:
-            DecryptionError: For the same reasons as `decrypt`.
+            DecryptionError: If no key has the value's key ID (`unknown_key`), the value was altered
+                or has another context (`forged`), or a revoked member knows the key (`exposed`).
         """
         key, nonce = ciphertext[0] if ciphertext else 0, ciphertext[1:13]
         if key not in self._keys:
             raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         try:
             cipher = self._cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
-            data: bytes = cipher.decrypt(nonce, ciphertext[13:], None)
+            data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
         except (self._invalid, ValueError):
             raise DecryptionError(f"the value failed authentication with key {key}") from None
+        if key in self._exposed and not allow_exposed:
+            raise DecryptionError(f"key {key} is known to a revoked member", reason="exposed")
         return data
 
     def is_current(self, ciphertext: bytes) -> bool:

@@ -4,7 +4,7 @@ Computing a hash uses 19 MiB of memory and takes about 30 ms, so callers run the
 worker thread.
 
 An operator who has lost every password can recover an account with the cluster secret. The operator
-proves knowledge of that secret by using it to encrypt the account name.
+proves knowledge of that secret by using it to authenticate the account name.
 """
 
 from __future__ import annotations
@@ -21,13 +21,6 @@ ROUNDS = 2
 DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
 """A dummy hash to verify against if the account doesn't exist, so that rejecting an unknown account
 takes as long as rejecting a wrong password.
-"""
-
-
-RECOVERY_PREFIX = b"\xc1microos recover 1 "
-"""The domain separator for recovery proofs.
-
-No other encrypted payload can start with this prefix, because MessagePack never uses the byte 0xC1.
 """
 
 
@@ -60,12 +53,12 @@ def create_recovery_proof(keyring: Keyring, name: str, nonce: bytes) -> bytes:
     Args:
         nonce: 12 random bytes.
     """
-    return keyring.encrypt_value(RECOVERY_PREFIX + name.lower().encode(), nonce)
+    return keyring.encrypt_value(b"", nonce, ("account recovery", name.lower()))
 
 
 def verify_recovery_proof(keyring: Keyring, name: str, proof: bytes) -> bool:
     """Return whether a recovery proof is valid for this account."""
     try:
-        return keyring.decrypt_value(proof) == RECOVERY_PREFIX + name.lower().encode()
+        return keyring.decrypt_value(proof, ("account recovery", name.lower())) == b""
     except DecryptionError:
         return False

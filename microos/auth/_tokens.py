@@ -79,7 +79,14 @@ def new_key(entropy: Callable[[int], bytes], keyring: Keyring, time: int) -> Sig
     seed = entropy(32)
     public = Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
     id = jose().jwk.OKPKey.import_key(_jwk(public)).thumbprint()
-    return SigningKey(id, public, keyring.encrypt_value(seed, entropy(12)), time)
+    return SigningKey(
+        id, public, keyring.encrypt_value(seed, entropy(12), ("signing key", id)), time
+    )
+
+
+def decrypt_key(key: SigningKey, keyring: Keyring) -> bytes:
+    """Return the private half of a signing key, or raise `DecryptionError`."""
+    return keyring.decrypt_value(key.encrypted_key, ("signing key", key.id))
 
 
 def _jwk(public: bytes, private: bytes = b"") -> dict[str, str]:
@@ -158,7 +165,7 @@ class TokenCodec:
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
         if self._private[0] != key.id:
-            jwk = _jwk(key.public, keyring.decrypt_value(key.encrypted_key))
+            jwk = _jwk(key.public, decrypt_key(key, keyring))
             self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))
         now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {

@@ -152,7 +152,7 @@ class Config(Handle):
             RejectedError: If the value contains a secret that this process can't decrypt.
         """
         return self._cluster.value_at(
-            path, self._resolver.documents_of(path, namespace), "decrypted"
+            path, namespace, self._resolver.documents_of(path, namespace), "decrypted"
         )
 
     @any_thread
@@ -173,7 +173,7 @@ class Config(Handle):
         documents, name = self._resolver.documents_of(path, namespace), document_name(path)
         stored = self._machine.get(namespace, name)
         return ConfigItem(
-            self._cluster.value_at(path, documents, secrets),
+            self._cluster.value_at(path, namespace, documents, secrets),
             self._machine.version_of(namespace, name),
             0 if stored is None else stored.revision,
             not self._kernel.log.has_leader,
@@ -397,7 +397,9 @@ class Config(Handle):
                 item.author,
                 item.reason,
                 not item.document,
-                self._cluster.value_at(path, [item.document] if item.document else [], secrets),
+                self._cluster.value_at(
+                    path, namespace, [item.document] if item.document else [], secrets
+                ),
             )
             for item in reversed(self._machine.history(namespace, name))
         )
@@ -514,7 +516,9 @@ class Config(Handle):
         name = parse_path(path)[0]
         self._cluster.require("config.read", DEFAULT, name)
         return tuple(
-            msgspec.structs.replace(source, value=self._cluster.value_at(path, documents, "masked"))
+            msgspec.structs.replace(
+                source, value=self._cluster.value_at(path, DEFAULT, documents, "masked")
+            )
             for source, documents in self._resolver.layers(name)
         )
 

@@ -75,14 +75,18 @@ class ClusterDocuments:
             "config.read", _resource(namespace, name)
         )
 
-    def value_at(self, path: str, documents: list[bytes], secrets: SecretsMode) -> Any:
+    def value_at(
+        self, path: str, namespace: str, documents: list[bytes], secrets: SecretsMode
+    ) -> Any:
         """Merge documents, given lowest layer first, and return the value at `path`."""
-        plain = self.plain_at(path, documents, secrets)
+        plain = self.plain_at(path, namespace, documents, secrets)
         if not any(MARKER in document or may_contain_secrets(document) for document in documents):
             return plain
         return UNTYPED.convert(plain, "document")
 
-    def plain_at(self, path: str, documents: list[bytes], secrets: SecretsMode) -> Any:
+    def plain_at(
+        self, path: str, namespace: str, documents: list[bytes], secrets: SecretsMode
+    ) -> Any:
         """Like `value_at`, but return the stored representation, with its type tags."""
         if not documents:
             return None
@@ -90,10 +94,9 @@ class ClusterDocuments:
         for document in documents:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
-        fields = path.split(".")[1:]
         if has_secrets:
-            return resolve(value, fields, secret_reader(secrets, self._kernel.keyring, path))
-        for field in fields:
+            return resolve(value, path, secret_reader(secrets, self._kernel.keyring, namespace))
+        for field in path.split(".")[1:]:
             value = value.get(field) if isinstance(value, dict) else None
         return value
 
@@ -127,7 +130,7 @@ class ClusterDocuments:
         name, *fields = parse_path(path)
         if data is not None:
             self.protect_secrets(path, data, namespace, is_secret=secret)
-            data = self._encrypt(path, data) if secret else data
+            data = self._encrypt(path, namespace, data) if secret else data
         self.require("config.write", namespace, name)
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
@@ -155,8 +158,8 @@ class ClusterDocuments:
             )
         if not (fields and item.document):
             return item.document or None
-        value = self.plain_at(path, [item.document], "encrypted")
-        parent = self.plain_at(path.rpartition(".")[0], [item.document], "encrypted")
+        value = self.plain_at(path, namespace, [item.document], "encrypted")
+        parent = self.plain_at(path.rpartition(".")[0], namespace, [item.document], "encrypted")
         exists = value is not None or (isinstance(parent, dict) and fields[-1] in parent)
         return encode_in_order(value) if exists else None
 
@@ -178,7 +181,7 @@ class ClusterDocuments:
             return
 
         def stored(path: str) -> Any:
-            return self.plain_at(path, [item.document], "encrypted")
+            return self.plain_at(path, namespace, [item.document], "encrypted")
 
         is_part = bool(fields) and is_encrypted(stored(path.rpartition(".")[0]))
         if is_part or not (
@@ -190,14 +193,14 @@ class ClusterDocuments:
                 "using secret=True (`--secret`), or delete the secret first"
             )
 
-    def _encrypt(self, path: str, data: bytes) -> bytes:
+    def _encrypt(self, path: str, namespace: str, data: bytes) -> bytes:
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
                 f"config {path!r} cannot be encrypted because no cluster secret is configured; "
                 "generate one with `microos keygen` and set it on every node"
             )
-        return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12))
+        return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, path)
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
@@ -207,7 +210,7 @@ class ClusterDocuments:
             if not may_contain_secrets(item.document):
                 continue
             old = msgspec.msgpack.decode(item.document)
-            new = reencrypt_secrets(old, keyring, entropy)
+            new = reencrypt_secrets(old, keyring, entropy, *item.key)
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
                 metadata = item.version, self._author(), stamp, "re-encrypt with the new secret"

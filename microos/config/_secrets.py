@@ -4,11 +4,14 @@
 
 A secret is decrypted only in the process that reads it. The Raft log, snapshots, history, audit
 trail and CLI output contain either the ciphertext or the placeholder `(secret)`.
+
+Each ciphertext is bound to its namespace, document and field, so copying it to a path that other
+accounts may read doesn't reveal it. As in the policy, `db@billing` counts as the document `db`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -25,47 +28,70 @@ _MASKED = encode(MASK)
 SecretsMode = Literal["decrypted", "masked", "encrypted"]
 """How secrets are returned: as plaintext, as the placeholder `(secret)`, or as stored."""
 
+SecretReader = Callable[[Any, Sequence[str]], Any]
+"""A function that is applied to a secret and its location: the document's name and the fields."""
+
 
 def is_encrypted(value: Any) -> bool:
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
 
 
-def encrypt_secret(data: bytes, keyring: Keyring, nonce: bytes) -> bytes:
-    """Encrypt an encoded value, and return the encoded envelope."""
-    return encode({FIELD: keyring.encrypt_value(data, nonce)})
+def encrypt_secret(data: bytes, keyring: Keyring, nonce: bytes, namespace: str, path: str) -> bytes:
+    """Encrypt an encoded value for storage at `path`, and return the encoded envelope."""
+    return encode({FIELD: keyring.encrypt_value(data, nonce, _context(namespace, path.split(".")))})
 
 
-def reencrypt_secrets(value: Any, keyring: Keyring, entropy: Callable[[int], bytes]) -> Any:
-    """Return a plain value with its secrets re-encrypted under the current cluster secret."""
+def _context(namespace: str, location: Sequence[str]) -> tuple[str, ...]:
+    name, *fields = location
+    return ("config secret", namespace, name.partition("@")[0], *fields)
 
-    def reencrypt(secret: Any) -> Any:
-        ciphertext = secret[FIELD]
-        if keyring.is_current(ciphertext):
+
+def _decrypt(secret: Any, keyring: Keyring, context: Sequence[str]) -> bytes:
+    # The history and the documents that await re-encryption still use exposed keys. Forging such a
+    # ciphertext gains nothing, because anyone who may store it may also store any other value.
+    return keyring.decrypt_value(secret[FIELD], context, allow_exposed=True)
+
+
+def reencrypt_secrets(
+    document: Any, keyring: Keyring, entropy: Callable[[int], bytes], namespace: str, name: str
+) -> Any:
+    """Return a plain document with its secrets re-encrypted under the current cluster secret."""
+
+    def reencrypt(secret: Any, location: Sequence[str]) -> Any:
+        if keyring.is_current(secret[FIELD]):
             return secret
+        context = _context(namespace, location)
         try:
-            return {FIELD: keyring.encrypt_value(keyring.decrypt_value(ciphertext), entropy(12))}
+            data = _decrypt(secret, keyring, context)
         except DecryptionError:
-            return secret  # The encryption key was retired too early, so decryption is impossible.
+            return secret  # The key was retired too early, or the ciphertext has been moved.
+        return {FIELD: keyring.encrypt_value(data, entropy(12), context)}
 
-    return resolve(value, [], reencrypt)
+    return map_secrets(document, [name], reencrypt)
 
 
-def secret_reader(secrets: SecretsMode, keyring: Keyring | None, path: str) -> Callable[[Any], Any]:
-    """Return the function that `resolve` applies to each secret. `path` is for error messages."""
+def secret_reader(secrets: SecretsMode, keyring: Keyring | None, namespace: str) -> SecretReader:
+    """Return the function that `resolve` applies to each secret in a namespace."""
 
-    def read_secret(value: Any) -> Any:
+    def read_secret(value: Any, location: Sequence[str]) -> Any:
         if secrets == "masked":
             return MASK
         if secrets == "encrypted":
             return value
+        path = ".".join(location)
         if keyring is None:
             raise RejectedError(
                 f"config {path!r} cannot be decrypted because no cluster secret is configured; "
                 "set the MICROOS_SECRET environment variable"
             )
         try:
-            return msgspec.msgpack.decode(keyring.decrypt_value(value[FIELD]))
+            return msgspec.msgpack.decode(_decrypt(value, keyring, _context(namespace, location)))
         except DecryptionError as error:
+            if error.reason == "forged":
+                raise RejectedError(
+                    f"config {path!r} cannot be decrypted because it was copied from another path, "
+                    "altered, or encrypted by another cluster; set the value again"
+                ) from error
             raise RejectedError(
                 f"config {path!r} was encrypted with a cluster secret that is not configured on "
                 "this node; add the previous secret to the MICROOS_SECRET environment variable "
@@ -94,22 +120,28 @@ def preserves_secrets(old: Any, new: Any) -> bool:
     return True
 
 
-def resolve(value: Any, fields: list[str], read_secret: Callable[[Any], Any]) -> Any:
-    """Return a field of a document, with the given function applied to each secret in it."""
-    for field in fields:
+def resolve(document: Any, path: str, read_secret: SecretReader) -> Any:
+    """Return the value at `path`, with the given function applied to each secret in it."""
+    value, location = document, path.split(".")
+    for depth, field in enumerate(location[1:], 1):
         if is_encrypted(value):
-            value = read_secret(value)
+            value = read_secret(value, location[:depth])
             if value == MASK or is_encrypted(value):
                 return value
         value = value.get(field) if isinstance(value, dict) else None
-    return _map_secrets(value, read_secret)
+    return map_secrets(value, location, read_secret)
 
 
-def _map_secrets(value: Any, read_secret: Callable[[Any], Any]) -> Any:
+def map_secrets(value: Any, location: Sequence[str], read_secret: SecretReader) -> Any:
+    """Apply a function to each secret in a value that is stored at `location`."""
     if is_encrypted(value):
-        return read_secret(value)
+        return read_secret(value, location)
     if isinstance(value, dict):
-        return {key: _map_secrets(inner, read_secret) for key, inner in value.items()}
-    return (
-        [_map_secrets(inner, read_secret) for inner in value] if isinstance(value, list) else value
-    )
+        return {
+            key: map_secrets(inner, (*location, str(key)), read_secret)
+            for key, inner in value.items()
+        }
+    if isinstance(value, list):
+        # No path has an empty segment, so a ciphertext that was moved into a list never decrypts.
+        return [map_secrets(inner, (*location, ""), read_secret) for inner in value]
+    return value

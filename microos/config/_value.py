@@ -91,7 +91,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         # Read only the cluster layer, so that node-local values don't leak into the write.
         document = cluster.machine.get(namespace, document_name(path))
         documents = [] if document is None else [document.document]
-        data = encode_in_order(cluster.plain_at(path, documents, "encrypted"))
+        data = encode_in_order(cluster.plain_at(path, namespace, documents, "encrypted"))
         if may_contain_secrets(data):
             raise RejectedError(
                 f"config {path!r} contains a secret, which `update` would store as plaintext; "
@@ -163,7 +163,7 @@ class ConfigValue(Handle, Generic[T]):
 
     def _plain(self) -> Any:
         documents = self._resolver.documents_of(self._path, self._namespace, self._environment)
-        return self._cluster.plain_at(self._path, documents, "decrypted")
+        return self._cluster.plain_at(self._path, self._namespace, documents, "decrypted")
 
     def _valid_value(self, plain: Any) -> T:
         """Convert plain data to the declared type, falling back to the last valid value."""
@@ -361,7 +361,9 @@ class DeclaredValues:
                 continue
             documents = self._resolver.documents_with(name, document, declared._environment)
             if documents is not None:
-                plain = self._resolver.cluster.plain_at(declared._path, documents, "decrypted")
+                plain = self._resolver.cluster.plain_at(
+                    declared._path, DEFAULT, documents, "decrypted"
+                )
                 error = await self._executor(partial(declared._validation_error, plain))
                 found += [error] if error else []
         return encode(found)

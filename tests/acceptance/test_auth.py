@@ -23,7 +23,7 @@ from microos.auth import _passwords as passwords
 from microos.auth._issuer import Token, TokenIssuer
 from microos.auth._machine import RETRY_WINDOW
 from microos.auth._messages import SigningKey
-from microos.auth._tokens import base64url, challenge_of, claims_of
+from microos.auth._tokens import base64url, challenge_of, claims_of, decrypt_key
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -614,7 +614,7 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
 
         machine, keyring = a.auth._machine, a._kernel.keyring
         assert keyring is not None
-        keys.extend(keyring.decrypt_value(key.encrypted_key) for key in machine.keys.values())
+        keys.extend(decrypt_key(key, keyring) for key in machine.keys.values())
         for member in cluster.machines:
             files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from microos._security.keyring import Keyring
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount
-from microos.auth._tokens import TokenCodec, jose, new_key
+from microos.auth._tokens import TokenCodec, decrypt_key, jose, new_key
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
 
@@ -52,7 +52,7 @@ class Issuer:
     def signed(self, header: dict[str, Any] | None = None, **claims: Any) -> str:
         """Return a correctly signed token with modified claims or header."""
         head, body, _ = self.token().split(".")
-        seed = KEYRING.decrypt_value(self.key.encrypted_key)
+        seed = decrypt_key(self.key, KEYRING)
         private = {"kty": "OKP", "crv": "Ed25519", "x": text(self.key.public), "d": text(seed)}
         return str(
             jose().jwt.encode(

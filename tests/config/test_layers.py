@@ -191,6 +191,30 @@ async def test_a_secret_is_decrypted_only_for_applications_with_the_cluster_secr
     assert config.get("db.user") == "ann"
 
 
+async def test_a_secret_cannot_be_decrypted_at_another_location(nursery: trio.Nursery) -> None:
+    node = OneNode(nursery)
+    node.keyring, config = Keyring((b"a" * 32,), "shop"), node.config
+    await config.set("db.admin.password", "hunter2", secret=True)
+    ciphertext = config.read("db.admin.password", secrets="encrypted").value
+
+    for namespace, path, value in (
+        ("default", "public.admin.password", ciphertext),
+        ("default", "db.guest.password", ciphertext),
+        ("default", "db.copy", {"admin": {"password": ciphertext}}),
+        ("default", "db", {"admin.password": ciphertext}),
+        ("default", "db", {"admin": {"password": [ciphertext]}}),
+        ("staging", "db.admin.password", ciphertext),
+    ):
+        await config.delete("db")
+        await config.set(path, value, namespace=namespace)
+        with pytest.raises(RejectedError, match="copied from another path"):
+            config.get(path, namespace=namespace)
+
+    await config.rollback("db", 1)
+    await config.set("db@a.admin.pin", 1234, secret=True)
+    assert config.get("db") == {"admin": {"password": "hunter2", "pin": 1234}}
+
+
 class Window(msgspec.Struct):
     pause: timedelta = timedelta(0)
 

@@ -241,3 +241,21 @@ def test_the_least_recent_sender_is_evicted_first() -> None:
 
 def test_key_text_is_base64() -> None:
     assert base64.b64decode(format_key(C)) == C
+
+
+def test_a_stored_value_is_authentic_only_in_its_context_and_under_an_unexposed_key() -> None:
+    context = ("config secret", "db", "password")
+    ciphertext = keyring(A).encrypt_value(b"hunter2", bytes(12), context)
+    after_revocation = Keyring((B, A), "shop", exposed=1)
+
+    assert keyring(B, A).decrypt_value(ciphertext, context) == b"hunter2"
+    assert after_revocation.decrypt_value(ciphertext, context, allow_exposed=True) == b"hunter2"
+    for ring, other, reason in (
+        (keyring(A), ("backup",), "forged"),
+        (keyring(A), ("config secret", "dbpass", "word"), "forged"),
+        (keyring(B), context, "unknown_key"),
+        (after_revocation, context, "exposed"),
+    ):
+        with pytest.raises(DecryptionError) as caught:
+            ring.decrypt_value(ciphertext, other)
+        assert caught.value.reason == reason

@@ -15,7 +15,8 @@ and receives the current traffic key in return.
 
 Stored values and backups are encrypted with a separate secret. That secret is rotated along with
 the traffic key when an operator requests a rotation or revokes a member. The leader then
-re-encrypts all stored values.
+re-encrypts all stored values. A revocation marks all earlier secrets as *exposed*: they still
+decrypt old data, but the signing keys and backups that they protect are no longer trusted.
 
 `credentials.py` implements the joining machine's side, and `keys.py` holds the current keys.
 """
@@ -37,7 +38,7 @@ from microos._cluster.admission.credentials import (
     admission_tls,
     request_admission,
 )
-from microos._cluster.admission.keys import ClusterKeys, encrypt_secrets
+from microos._cluster.admission.keys import ClusterKeys, encrypt_secrets, encrypt_traffic_key
 from microos._cluster.admission.registry import (
     CreateJoinToken,
     MemberRegistry,
@@ -213,8 +214,6 @@ class AdmissionController:
             ConflictError: If there is no such member (`absent`).
             UnavailableError: If the remaining live voters would not form a majority.
         """
-        from microos._net.certificates import encrypt_for
-
         deadline = self._clock.now() + timeout
         while True:
             if with_secret and len(self.keys.credentials.cluster.secrets) >= KEYS_MAX:
@@ -227,15 +226,17 @@ class AdmissionController:
                     "revoking this member would leave the cluster without a quorum; restart the "
                     "unavailable voters first, or wait until they have been replaced"
                 )
-            secrets = current.secrets
+            secrets, unexposed = current.secrets, len(current.secrets) - current.exposed
             if with_secret:
                 secrets = (self._new_key(), *secrets)[:KEYS_MAX]
+                unexposed = 1 if revoked else min(unexposed + 1, len(secrets))
+            number = self.registry.key_number + 1
             copies = {
-                node_id: encrypt_for(member.key, key, self._runtime.entropy(32))
+                node_id: encrypt_traffic_key(member, key, number)
                 for node_id, member in remaining.items()
             }
-            number = self.registry.key_number + 1
-            joined = encrypt_secrets(secrets, key, self._label, self._runtime.entropy(12))
+            exposed, nonce = len(secrets) - unexposed, self._runtime.entropy(12)
+            joined = encrypt_secrets(secrets, exposed, key, self._label, nonce)
             command = RotateTrafficKey(self._audit_context(), number, copies, joined, revoked)
             try:
                 await self._log.execute(
@@ -402,10 +403,8 @@ class AdmissionController:
 
     async def _register(self) -> None:
         """Register this node as the cluster's first member."""
-        from microos._net.certificates import encrypt_for
-
         me, key = self._me, self.keys.credentials.cluster.traffic
-        copy = encrypt_for(me.key, key, self._runtime.entropy(32))
+        copy = encrypt_traffic_key(me, key, 1)
         await self._log.execute(
             MemberRegistry,
             RegisterFirstMember(self._audit_context(), me, copy),

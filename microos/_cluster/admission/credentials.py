@@ -186,7 +186,9 @@ async def request_admission(
         if connection is not None:
             connection.stream.abort()
     match response:
-        case AdmissionResponse(secrets) if len(set(map(key_id, secrets))) == len(secrets):
+        case AdmissionResponse(secrets, exposed=exposed) if (
+            exposed < len(secrets) == len(set(map(key_id, secrets)))
+        ):
             return response
         case Bye(reason) if reason in REJECTIONS:
             raise UnauthorizedError(f"{address}: {REJECTIONS[reason]}", reason=reason)

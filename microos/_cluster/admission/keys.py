@@ -24,26 +24,45 @@ SWITCH_AFTER = 0.5
 """Seconds to delay encrypting with a new traffic key, so that other nodes can receive it first."""
 
 OLD_KEY_RETENTION = 1.5
-"""Seconds for which the previous traffic key is still accepted."""
+"""Seconds for which the previous traffic key is still accepted, except after a revocation."""
 
 
-def encrypt_secrets(secrets: Iterable[bytes], traffic: bytes, label: str, nonce: bytes) -> bytes:
-    """Encrypt the stored-value secrets with the traffic key."""
-    return Keyring((traffic,), label).encrypt_value(b"".join(secrets), nonce)
+_SECRETS_CONTEXT = ("cluster secrets",)
 
 
-def _decrypt_secrets(ciphertext: bytes, traffic: bytes, label: str) -> tuple[bytes, ...]:
+def encrypt_traffic_key(member: RegisteredMember, traffic: bytes, number: int) -> bytes:
+    """Encrypt the traffic key that has this sequence number for one member."""
+    from microos._net.certificates import encrypt_for
+
+    return encrypt_for(member.key, traffic, _traffic_key_info(number))
+
+
+def _traffic_key_info(number: int) -> bytes:
+    return b"microos traffic key %d" % number
+
+
+def encrypt_secrets(
+    secrets: Iterable[bytes], exposed: int, traffic: bytes, label: str, nonce: bytes
+) -> bytes:
+    """Encrypt the stored-value secrets, and the number of exposed ones, with the traffic key."""
+    data = bytes([exposed]) + b"".join(secrets)
+    return Keyring((traffic,), label).encrypt_value(data, nonce, _SECRETS_CONTEXT)
+
+
+def _decrypt_secrets(
+    ciphertext: bytes, traffic: bytes, label: str
+) -> tuple[tuple[bytes, ...], int]:
     """Decrypt the result of `encrypt_secrets`.
 
     Raises:
         DecryptionError: If a faulty member encrypted something other than a list of keys.
     """
-    data = Keyring((traffic,), label).decrypt_value(ciphertext)
-    secrets = tuple(data[at : at + KEY_SIZE] for at in range(0, len(data), KEY_SIZE))
-    is_whole = 0 < len(data) == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
-    if not is_whole or len(set(map(key_id, secrets))) != len(secrets):
+    data = Keyring((traffic,), label).decrypt_value(ciphertext, _SECRETS_CONTEXT)
+    secrets = tuple(data[at : at + KEY_SIZE] for at in range(1, len(data), KEY_SIZE))
+    is_whole = len(data) - 1 == len(secrets) * KEY_SIZE <= KEYS_MAX * KEY_SIZE
+    if not (is_whole and data[0] < len(secrets) == len(set(map(key_id, secrets)))):
         raise DecryptionError("the decrypted data encryption secrets are malformed")
-    return secrets
+    return secrets, data[0]
 
 
 class ClusterKeys:
@@ -64,7 +83,7 @@ class ClusterKeys:
         self.registry = MemberRegistry()
         self.traffic = Keyring((credentials.cluster.traffic,), label)
         """The keyring that encrypts datagrams and signs this node's certificate."""
-        self.secrets = Keyring(credentials.cluster.secrets, label)
+        self.secrets = Keyring(credentials.cluster.secrets, label, credentials.cluster.exposed)
         """The keyring that encrypts stored values and backups."""
         self.members: Mapping[NodeId, RegisteredMember]
         """All members, including revoked ones."""
@@ -121,13 +140,14 @@ class ClusterKeys:
         registry, current = self.registry, self.credentials.cluster
         if registry.key_number > current.number and self._node in registry.copies:
             try:
-                key = self.own_key.decrypt(registry.copies[self._node])
+                number = registry.key_number
+                key = self.own_key.decrypt(registry.copies[self._node], _traffic_key_info(number))
                 if len(key) != KEY_SIZE:
                     raise DecryptionError(f"expected a key of {KEY_SIZE} bytes, got {len(key)}")
-                secrets = _decrypt_secrets(registry.secrets, key, self._label)
+                secrets, exposed = _decrypt_secrets(registry.secrets, key, self._label)
                 self._replace_key(
                     msgspec.structs.replace(
-                        current, number=registry.key_number, traffic=key, secrets=secrets
+                        current, number=number, traffic=key, secrets=secrets, exposed=exposed
                     )
                 )
             except DecryptionError:
@@ -149,12 +169,15 @@ class ClusterKeys:
         self.members = {member.node_id: member for member in latest.members}
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
-        """Phase in a new traffic key, and retire the previous one shortly afterward."""
+        """Phase in a new traffic key or, after a revocation, switch to it immediately."""
         old, new = self.credentials.cluster.traffic, cluster.traffic
+        unexposed = cluster.secrets[: len(cluster.secrets) - cluster.exposed]
+        # This also detects a revocation that this node missed while it was offline.
+        is_revocation = self.secrets.first not in unexposed
         if cluster.secrets != self.credentials.cluster.secrets:
-            self.secrets.replace(cluster.secrets)
+            self.secrets.replace(cluster.secrets, cluster.exposed)
         self.credentials = msgspec.structs.replace(self.credentials, cluster=cluster)
-        if key_id(old) == key_id(new):  # The keys are identical, or their IDs collide.
+        if is_revocation or key_id(old) == key_id(new):  # A keyring can't hold an ID twice.
             self.traffic.replace((new,))
             return
         self.traffic.replace((old, new))
