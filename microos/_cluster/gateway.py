@@ -23,8 +23,12 @@ class ClientGateway:
         self._calls = calls
         self._access = access
 
-    def serve(self, endpoint: str, handler: Handler) -> None:
-        """Serve `endpoint` to untrusted clients. `handler` must authorize every request."""
+    def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
+        """Serve `endpoint` to untrusted clients. `handler` must authorize every request.
+
+        Args:
+            while_draining: See `CallDriver.serve`.
+        """
 
         async def authenticated(call: IncomingCall) -> bytes | HandlerResponse:
             with on_behalf_of(await self.authenticate(call)):
@@ -32,6 +36,8 @@ class ClientGateway:
 
         assert endpoint not in self._calls.untrusted_handlers
         self._calls.untrusted_handlers[endpoint] = authenticated
+        if while_draining:
+            self._calls.handlers.undrained[endpoint] = None
 
     async def authenticate(self, call: IncomingCall) -> Actor:
         """Identify the sender of a request. Long-running handlers repeat this as time passes.

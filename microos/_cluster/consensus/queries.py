@@ -14,6 +14,7 @@ members.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from typing import Generic, TypeVar
 
@@ -24,7 +25,8 @@ from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, NoQuorumError, UnavailableError
+from microos._security.access import on_behalf_of
+from microos.errors import MicroosError, NoQuorumError, UnauthorizedError, UnavailableError
 from microos.rpc.messages import LONG_POLL
 
 Q = TypeVar("Q")
@@ -51,6 +53,11 @@ class MemberQuery(Generic[Q, R]):
         respond: Computes the response on a node whose state includes every change that was
             committed before `query` was called. It may run more than once for one request.
         wait: The maximum number of seconds that `respond` waits, if it is a long poll.
+        authorize: Raises `UnauthorizedError` unless the current actor, an untrusted client, may
+            make a request. A long poll is authorized again before it returns. Without this
+            function, only trusted nodes can use the endpoint.
+        redact: Removes from a response whatever the current actor, an untrusted client, may not
+            read. `respond` itself runs without an actor.
     """
 
     def __init__(
@@ -62,6 +69,8 @@ class MemberQuery(Generic[Q, R]):
         respond: Callable[[Q], Awaitable[R]],
         *,
         wait: float = 0.0,
+        authorize: Callable[[Q], None] | None = None,
+        redact: Callable[[R], R] = lambda response: response,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -77,6 +86,8 @@ class MemberQuery(Generic[Q, R]):
         if not kernel.settings.client:
             kernel.calls.serve(endpoint, self._serve)
             kernel.shutdown.on_stop(self._interrupt)
+            if authorize is not None:
+                kernel.gateway.serve(endpoint, partial(self._serve_untrusted, authorize, redact))
 
     async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Run the query locally if possible, and otherwise on the first member that responds.
@@ -87,6 +98,7 @@ class MemberQuery(Generic[Q, R]):
 
         Raises:
             NoQuorumError: If no member could confirm its state in time, or this node has stopped.
+            UnauthorizedError: If this is an untrusted client, and the member denied the request.
         """
         kernel, timeouts = self._kernel, 0
         while True:
@@ -100,6 +112,8 @@ class MemberQuery(Generic[Q, R]):
                 body = encode(request)
                 reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
                 return self._decode_response(reply.body)
+            except UnauthorizedError:
+                raise
             except MicroosError as error:
                 self._chooser.report_failure(member)
                 now = self._clock.now()
@@ -123,9 +137,25 @@ class MemberQuery(Generic[Q, R]):
         request = self._decode_request(call.body)
         with self._serving.open():
             return encode(await self._confirm_and_respond(request, call.deadline))
-        raise UnavailableError(
-            "this member is shutting down; retry on another member", reason="draining"
-        )
+        raise _draining_error()
+
+    async def _serve_untrusted(
+        self, authorize: Callable[[Q], None], redact: Callable[[R], R], call: IncomingCall
+    ) -> bytes:
+        request = self._decode_request(call.body)
+        with self._serving.open():
+            # The barrier comes first, so that the request is authorized under the latest policy.
+            with on_behalf_of(None):
+                await self._kernel.log.member_barrier(call.deadline)
+            authorize(request)
+            with on_behalf_of(None):
+                response = await self._respond(request)
+            if not self._wait:
+                return encode(redact(response))
+            with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+                authorize(request)
+                return encode(redact(response))
+        raise _draining_error()
 
     async def _interrupt(self, deadline: float) -> None:
         """Abort waiting queries so that their callers fail over and don't delay the shutdown."""
@@ -134,3 +164,9 @@ class MemberQuery(Generic[Q, R]):
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
         await self._kernel.log.member_barrier(deadline)
         return await self._respond(request)
+
+
+def _draining_error() -> UnavailableError:
+    return UnavailableError(
+        "this member is shutting down; retry on another member", reason="draining"
+    )
