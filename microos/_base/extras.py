@@ -8,7 +8,7 @@ directory and regardless of how microos was installed.
 from __future__ import annotations
 
 REQUIREMENTS = {
-    "auth": ["joserfc>=1"],
+    "auth": ["joserfc>=1", "zxcvbn>=4.5"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],

@@ -18,9 +18,6 @@ from microos.auth._log import TIMEOUT
 from microos.auth._messages import CreateAccount, DeleteAccount, StoredAccount, UpdateAccount
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
-PASSWORD_MIN = 8
-"""The minimum number of characters in a user's password."""
-
 NAME = re.compile(r"[A-Za-z0-9._@-]{1,255}")
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
@@ -129,14 +126,14 @@ class Accounts(Handle):
 
         Raises:
             ConflictError: If the name is taken (`exists`).
-            ValueError: If an argument is invalid.
+            ValueError: If an argument is invalid, or the secret is easy to guess.
         """
         account = StoredAccount(normalize_name(name), is_user=user)
         account = with_properties(account, scopes, redirects, metadata)
-        chosen = self._driver.new_secret() if secret is None else secret
+        chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
         account = await self._with_secret(account, chosen)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
-        return chosen
+        return str(chosen)
 
     async def update(
         self,
@@ -167,7 +164,7 @@ class Accounts(Handle):
             ConflictError: If there is no such account (`absent`), or if the account was modified
                 concurrently.
             RejectedError: If the change would leave an enforced policy without an administrator.
-            ValueError: If an argument is invalid.
+            ValueError: If an argument is invalid, or the secret is easy to guess.
         """
         current = self._stored(name)
         account = with_properties(
@@ -209,13 +206,14 @@ class Accounts(Handle):
         Args:
             name: The account's name.
             secret: The password or client secret to check.
-            address: The IP address of the client that sent the secret, or an empty string for a
-                local process. After ten failed attempts on an account, the client is limited to one
-                attempt every ten seconds. By default, attempts are not rate-limited.
+            address: The IP address of the client that sent the secret, or any other string that
+                identifies it. After ten failed attempts on an account, a client is limited to one
+                attempt every ten seconds. All calls without an address count as one client, so pass
+                it on a login page, or a stranger's guesses will delay the real user too.
 
         Raises:
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`).
-            OverloadedError: If `address` has made too many failed attempts (`rate_limit`).
+            OverloadedError: If there have been too many failed attempts (`rate_limit`).
         """
         return without_secret(await self._driver.secrets.authenticate(name, secret, address))
 
@@ -242,7 +240,8 @@ class Accounts(Handle):
         if current is None:
             return await self.create(name, scopes=[ADMIN], timeout=timeout)
         secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
-        await self.update(name, secret=secret, scopes=scopes, disabled=False, timeout=timeout)
+        generated = passwords.GeneratedSecret(secret)
+        await self.update(name, secret=generated, scopes=scopes, disabled=False, timeout=timeout)
         return secret
 
     def _require_other_admin(self, name: str) -> None:
@@ -256,9 +255,12 @@ class Accounts(Handle):
 
     async def _with_secret(self, account: StoredAccount, secret: str) -> StoredAccount:
         """Return a copy of the account that stores the hash of `secret`."""
-        if account.is_user and len(secret) < PASSWORD_MIN:
-            raise ValueError(f"a password must be at least {PASSWORD_MIN} characters long")
-        hash = await self._driver.secrets.hashed(secret) if secret else ""
+        if isinstance(secret, passwords.GeneratedSecret):
+            hash = passwords.hash_generated(secret)
+        elif secret or account.is_user:
+            hash = await self._driver.secrets.hashed(account.name, secret)
+        else:
+            hash = ""
         return msgspec.structs.replace(account, secret=hash)
 
 

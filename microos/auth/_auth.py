@@ -92,7 +92,7 @@ class Auth(Handle):
             audience: The services that may accept the token; any service by default.
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
             address: The client's IP address, for rate limiting as in `accounts.authenticate`. By
-                default, attempts are not rate-limited.
+                default, all attempts on an account share one limit.
             issuer: The authorization server URL to use as the token's `iss` claim; `issuer()` by
                 default. Every node accepts the token regardless of this value.
 
@@ -100,7 +100,7 @@ class Auth(Handle):
             TypeError, ValueError: If an argument is invalid.
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`), or the account
                 lacks a requested scope (`invalid_scope`).
-            OverloadedError: If `address` has made too many failed attempts.
+            OverloadedError: If there have been too many failed attempts (`rate_limit`).
             RejectedError: If the cluster has no secret.
             NoQuorumError: If this node has been partitioned for longer than the maximum token TTL,
                 and so cannot tell whether the account still exists.

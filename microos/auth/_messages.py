@@ -1,6 +1,6 @@
 """The records and commands of the auth state machine, as stored in the Raft log.
 
-Commands never contain plaintext secrets. Passwords and client secrets are hashed with Argon2id,
+Commands never contain plaintext secrets. Passwords are hashed with Argon2id, generated secrets,
 authorization codes and refresh tokens are hashed with SHA-256, and private keys are encrypted with
 the cluster secret.
 """

@@ -82,7 +82,10 @@ class ServiceToken:
 
     async def _issue(self) -> Identity:
         settings = self._settings
-        account = await self._secrets.authenticate(settings.client_id, settings.client_secret, None)
+        # With a client key of its own, the renewal isn't delayed by anyone else's wrong guesses.
+        account = await self._secrets.authenticate(
+            settings.client_id, settings.client_secret, "auth.client_secret"
+        )
         token = await self._issuer.issue(account, settings.scopes or None)
         return await self._issuer.verify(token.access_token)
 

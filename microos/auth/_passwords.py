@@ -1,7 +1,8 @@
-"""Hashes passwords and client secrets with Argon2id, using the parameters that OWASP recommends.
+"""Hashes passwords and client secrets, and rejects those that are easy to guess.
 
-Computing a hash uses 19 MiB of memory and takes about 30 ms, so callers run these functions in a
-worker thread.
+Secrets that people choose are hashed with Argon2id, using the parameters that OWASP recommends.
+That uses 19 MiB of memory and takes about 30 ms, so callers do it in a worker thread. Generated
+secrets have 256 random bits, for which SHA-256 is sufficient.
 
 An operator who has lost every password can recover an account with the cluster secret. The operator
 proves knowledge of that secret by using it to authenticate the account name.
@@ -10,7 +11,10 @@ proves knowledge of that secret by using it to authenticate the account name.
 from __future__ import annotations
 
 from collections.abc import Callable
+from hashlib import sha256
+from hmac import compare_digest
 
+from microos._base.extras import missing_extra
 from microos._security.keyring import DecryptionError, Keyring
 
 MEMORY = 19 * 1024
@@ -23,6 +27,47 @@ DUMMY_HASH = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$" + "A" * 43
 takes as long as rejecting a wrong password.
 """
 
+GENERATED_PREFIX = "$sha256$"
+
+SCORE_MIN = 3
+"""The lowest acceptable zxcvbn score, which corresponds to more than 100 million guesses."""
+
+SCORED_LENGTH = 40
+"""The number of characters that are scored, because zxcvbn can take seconds on longer strings."""
+
+
+class GeneratedSecret(str):
+    """Marks a secret as having 256 random bits, as opposed to one that somebody chose."""
+
+
+def check_strength(secret: str, name: str) -> None:
+    """Raise `ValueError` if a secret for the account `name` is easy to guess.
+
+    As NIST SP 800-63B recommends, this rejects common passwords, repetitions, sequences and
+    variations of the account name, but imposes no composition rules.
+    """
+    try:
+        from zxcvbn import zxcvbn
+    except ImportError as error:
+        raise ImportError(missing_extra("setting a password", "auth")) from error
+
+    context = [name, name.partition("@")[0], "microos"]
+    if not secret or zxcvbn(secret[:SCORED_LENGTH], context)["score"] < SCORE_MIN:
+        raise ValueError(
+            f"the password or secret for {name!r} is too easy to guess; use a longer one, such as "
+            "four unrelated words, and avoid common passwords, sequences and the account's name"
+        )
+
+
+def hash_generated(secret: str) -> str:
+    """Hash a secret that has 256 random bits."""
+    return GENERATED_PREFIX + sha256(secret.encode()).hexdigest()
+
+
+def matches_generated(secret: str, hash: str) -> bool:
+    """Return whether `hash` is the result of `hash_generated(secret)`."""
+    return compare_digest(hash_generated(secret).encode(), hash.encode())
+
 
 def hash_secret(secret: str, entropy: Callable[[int], bytes]) -> str:
     """Hash a secret with a fresh salt, and return the result as a PHC string."""
@@ -33,13 +78,15 @@ def hash_secret(secret: str, entropy: Callable[[int], bytes]) -> str:
 
 
 def verify_secret(secret: str, hash: str) -> bool:
-    """Return whether a secret matches a hash.
+    """Return whether a secret matches an Argon2id hash.
 
-    An empty hash never matches, but takes as long to check as a real one.
+    An empty hash, or that of a generated secret, never matches but takes just as long to check.
     """
     from cryptography.exceptions import InvalidKey
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
+    if hash.startswith(GENERATED_PREFIX):
+        hash = ""
     try:
         Argon2id.verify_phc_encoded(secret.encode(), hash or DUMMY_HASH)
     except InvalidKey:

@@ -42,11 +42,11 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from microos import blocking
 from microos._admin.registry import operations
 from microos._base.limits import MIB
+from microos._base.networks import client_of
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import internal_work
-from microos.auth._secrets import network_of
 from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError
 from microos.http import _oauth as oauth
 from microos.http._endpoint import (
@@ -239,7 +239,7 @@ class OAuthApp:
     def __init__(self, get_node: Callable[[], Any]) -> None:
         self._server = oauth.AuthorizationServer(get_node)
         self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
-        self._pending: Counter[bytes] = Counter()
+        self._pending: Counter[str] = Counter()
         """The number of running and queued requests per client network."""
 
     def routes(self) -> list[BaseRoute]:
@@ -253,7 +253,7 @@ class OAuthApp:
         self, function: Callable[[oauth.OAuthRequest], RawResponse], request: Request
     ) -> Response:
         host = request.client.host if request.client else ""
-        client = network_of(host)
+        client = client_of(host)
         self._pending[client] += 1
         try:
             if self._pending[client] > LOGINS_PER_CLIENT:

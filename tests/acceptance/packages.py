@@ -91,7 +91,7 @@ class PackageCheck:
 
     async def auth(self) -> None:
         auth = self.node.auth
-        token = await auth.issue("ann", "secret")
+        token = await auth.issue("ann", "correct horse")
         assert (await auth.verify(token.access_token)).name == "ann"
         await in_time(auth.policy.allow(f"{self.name}.*", timeout=TIMEOUT))
 
@@ -150,8 +150,8 @@ class PackageCheck:
 async def prepare(cluster: Cluster) -> None:
     """Write the data that `PackageCheck` expects. At least one machine must serve `Work`."""
     node = cluster.nodes[0]
-    await node.auth.accounts.create("ann", secret="secret")
-    await node.auth.issue("ann", "secret")  # The first token creates the signing key.
+    await node.auth.accounts.create("ann", secret="correct horse")
+    await node.auth.issue("ann", "correct horse")  # The first token creates the signing key.
     await node.config.set("orders.limit", 5)
     await node.event.topic("order.placed").publish(1)
 

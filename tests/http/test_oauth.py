@@ -28,7 +28,7 @@ from microos import blocking
 from microos._admin.registry import operations
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
-from microos.auth._secrets import FAILURE_BURST, FAILURE_INTERVAL
+from microos.auth._guesses import FAILURE_BURST, FAILURE_INTERVAL
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application

@@ -36,7 +36,7 @@ def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:
         for count in range(30):
             await config.set("orders", count)
         await cluster[1].auth.accounts.create(
-            "ann", secret="x" * 20, scopes=("microos:config:read",)
+            "ann", secret="correct horse", scopes=("microos:config:read",)
         )
         topic = cluster[0].event.topic("order.placed", str)
         for number in range(30):

@@ -1,0 +1,33 @@
+"""Groups IP addresses for rate and connection limits, so that one host counts as one client."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+
+
+def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
+    """Return an IP address, or None if the string isn't one."""
+    try:
+        found = ip_address(text)
+    except ValueError:
+        return None
+    # A dual-stack socket reports 10.0.0.1 as ::ffff:10.0.0.1.
+    return getattr(found, "ipv4_mapped", None) or found
+
+
+def client_of(address: str) -> str:
+    """Identify a client by its IPv4 address or IPv6 /64 prefix. Other strings are unchanged."""
+    return _prefix(address, 32, 64)
+
+
+def network_of(address: str) -> str:
+    """Identify a site by its IPv4 /24 or IPv6 /48 prefix. Other strings are unchanged."""
+    return _prefix(address, 24, 48)
+
+
+def _prefix(address: str, ipv4_length: int, ipv6_length: int) -> str:
+    found = parse_ip(address)
+    if found is None:
+        return address
+    length = ipv4_length if found.version == 4 else ipv6_length
+    return str(ip_network((found.packed, length), strict=False))

@@ -1,0 +1,127 @@
+"""Rate-limits wrong passwords without letting a stranger lock an account.
+
+Each failure is charged to several leaky buckets, and an attempt is rejected while one of the
+buckets that apply to it is full:
+
+| bucket | stops | doesn't apply to |
+|---|---|---|
+| account and client | brute force | |
+| client | password spraying | familiar clients |
+| account | brute force from many addresses | familiar clients; a network's first attempt |
+
+A client is *familiar* to an account once it has logged in to it. A hard limit per account would let
+anyone lock its user out, so an account whose bucket is full still grants each network one wrong
+password every ten minutes. Unknown account names are treated like real ones, so that the limits
+don't reveal which accounts exist.
+
+Invariant: a bucket is only deleted after it has drained, so an attacker can't flush the tables.
+They are bounded nonetheless, because every entry costs an Argon2 hash and drains within ten
+minutes.
+
+Sources: NIST SP 800-63B, "Rate Limiting (Throttling)"; OWASP, "Slow Down Online Guessing Attacks
+with Device Cookies".
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import blake2b
+from math import ceil
+
+from microos._base import limits
+from microos._base.networks import client_of, network_of
+from microos.errors import OverloadedError
+
+FAILURE_BURST, FAILURE_INTERVAL = 10, 10.0
+"""The failures that a client may have on one account in a burst, and the seconds between further
+attempts.
+"""
+
+CLIENT_BURST, CLIENT_INTERVAL = 50, 5.0
+"""The same limit for one client's failures on all accounts."""
+
+ACCOUNT_BURST, ACCOUNT_INTERVAL = 30, FAILURE_INTERVAL
+"""The same limit for all clients' failures on one account. A single client can't reach it."""
+
+NETWORK_INTERVAL = 600.0
+"""Seconds between a network's failures on an account that has reached its limit."""
+
+FAMILIAR_MAX = 16
+"""The number of familiar clients that are remembered per account."""
+
+
+class LeakyBuckets:
+    """A table of leaky buckets that each hold `burst` failures and leak one every `interval`."""
+
+    def __init__(self, burst: int, interval: float) -> None:
+        self._interval = interval
+        self._capacity = burst * interval
+        self._empty_at: OrderedDict[bytes, float] = OrderedDict()
+        """When each bucket will have drained, in the order of their most recent failures."""
+
+    def wait(self, key: object, now: float) -> float:
+        """Return the seconds until a bucket has room for another failure, or 0 if it has."""
+        level = self._empty_at.get(_digest(key), now) - now
+        return max(level + self._interval - self._capacity, 0.0)
+
+    def add(self, key: object, now: float) -> None:
+        table, digest = self._empty_at, _digest(key)
+        table[digest] = min(max(table.pop(digest, now), now) + self._interval, now + self._capacity)
+        while next(iter(table.values())) <= now:
+            table.popitem(last=False)
+
+
+class GuessLimiter:
+    """Tracks one node's failed authentication attempts.
+
+    The methods take an account name in its normalized form, and an `address`: an IP address, any
+    other string that identifies the client, or None if the client is unknown.
+    """
+
+    def __init__(self) -> None:
+        self._pairs = LeakyBuckets(FAILURE_BURST, FAILURE_INTERVAL)
+        self._clients = LeakyBuckets(CLIENT_BURST, CLIENT_INTERVAL)
+        self._accounts = LeakyBuckets(ACCOUNT_BURST, ACCOUNT_INTERVAL)
+        self._networks = LeakyBuckets(1, NETWORK_INTERVAL)
+        self._familiar: dict[str, list[bytes]] = {}
+        """Each account's familiar clients, most recent first."""
+
+    def check(self, name: str, address: str | None, now: float) -> None:
+        """Raise `OverloadedError` if the client must wait before its next attempt."""
+        client, network = _identify(address)
+        wait = self._pairs.wait((name, client), now)
+        if _digest(client) not in self._familiar.get(name, ()):
+            shared = min(self._accounts.wait(name, now), self._networks.wait((name, network), now))
+            wait = max(wait, shared, self._clients.wait(client, now))
+        if wait > 0.0:
+            raise OverloadedError(
+                f"too many failed login attempts; try again in {ceil(wait)} s",
+                reason="rate_limit",
+                retry_after=wait,
+            )
+
+    def record_failure(self, name: str, address: str | None, now: float) -> None:
+        client, network = _identify(address)
+        if self._accounts.wait(name, now):
+            self._networks.add((name, network), now)
+        self._accounts.add(name, now)
+        self._pairs.add((name, client), now)
+        # None stands for all of an application's users, whom one of them could otherwise lock out.
+        if client is not None:
+            self._clients.add(client, now)
+
+    def record_success(self, name: str, address: str | None) -> None:
+        client = _digest(_identify(address)[0])
+        others = [each for each in self._familiar.pop(name, ()) if each != client]
+        self._familiar[name] = [client, *others][:FAMILIAR_MAX]
+        if len(self._familiar) > limits.ACCOUNTS_MAX:  # Some of the accounts have been deleted.
+            del self._familiar[next(iter(self._familiar))]
+
+
+def _identify(address: str | None) -> tuple[str | None, str | None]:
+    return (None, None) if address is None else (client_of(address), network_of(address))
+
+
+def _digest(key: object) -> bytes:
+    """Return a key of fixed size, because attackers choose the names."""
+    return blake2b(ascii(key).encode(), digest_size=16).digest()
