@@ -219,7 +219,7 @@ class RejectedError(MicroosError):
 
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
     ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir` and
-    `bucket_kind`.
+    `bucket_kind`, and a restore uses `unauthenticated`.
 
     To reject a call, raise this class or your own subclass from a handler. If the calling process
     has imported your subclass, the error is re-raised in that process with its type and attributes

@@ -45,10 +45,10 @@ def _open_private(path: str, flags: int) -> int:
 
 @custom("restore")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def restore(target: CommandTarget, file: Path) -> None:
+def restore(target: CommandTarget, file: Path, **options: Any) -> None:
     data = file.read_bytes()
     with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
         for start in range(0, max(len(data), 1), MIB):
             is_last = start + MIB >= len(data)
-            client.call("restore", data=data[start : start + MIB], is_last=is_last)
+            client.call("restore", data=data[start : start + MIB], is_last=is_last, **options)
     target.show({"file": str(file), "bytes": len(data)}, f"restored from {file}")

@@ -11,6 +11,10 @@ issued by the original cluster.
 
 The file uses the checksummed snapshot format (`_storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
+
+Whoever writes a backup chooses the accounts of the cluster that restores it, so a cluster with a
+secret only accepts a file that one of its unexposed secrets authenticates, unless the operator
+overrides that check.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._cluster.kernel import Kernel
-from microos._security.keyring import DecryptionError
+from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _machine as accounts
 from microos.config import _machine as config
@@ -46,6 +50,22 @@ BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
 EVENT_MACHINES = (machine.NUMBER, group_machine.NUMBER)
 
 _CONTEXT = ("backup",)
+
+_OVERRIDE = (
+    "if you are certain that nobody has replaced the file, pass --allow-unauthenticated "
+    "(allow_unauthenticated=True)"
+)
+_PROBLEMS = {
+    "plain": f"the file is not encrypted, so anyone could have written it; {_OVERRIDE}",
+    "exposed": f"the file is encrypted with a secret that a revoked machine knows; {_OVERRIDE}",
+    "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
+    "label; use a different backup, or start the nodes with the original label",
+    "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
+    "with the original secret and label",
+    "encrypted": "the file is encrypted or corrupt; start the nodes with the secret and cluster "
+    "label that were used to create the backup",
+}
+"""Explains each reason for which a backup can fail authentication."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -127,10 +147,13 @@ async def backup(
     return encrypted
 
 
-async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float) -> None:
+async def restore(
+    node: Kernel, events: EventLog, data: bytes, *, allow_unauthenticated: bool, timeout: float
+) -> None:
     """Replace the cluster's data with that of a backup, in a new epoch. See `Node.restore`."""
     try:
-        mark, header, chunks = await node.runtime.work(partial(_decode_backup, node, data))
+        decode = partial(_decode_backup, node.keyring, data, allow_unauthenticated)
+        mark, header, chunks = await node.runtime.work(decode)
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
         await node.epochs.replace_state(
             chunks[: header.state],
@@ -144,26 +167,24 @@ async def restore(node: Kernel, events: EventLog, data: bytes, *, timeout: float
             "the file is corrupt; use a different backup" if error.reason == "damaged" else error
         )
         raise RejectedError(
-            f"the backup cannot be restored; nothing was changed: {reason}"
+            f"the backup cannot be restored; nothing was changed: {reason}",
+            reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
 
 
 def _decode_backup(
-    node: Kernel, data: bytes
+    keyring: Keyring | None, data: bytes, allow_unauthenticated: bool
 ) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
-    """Decrypt and decode a backup into its log position, header and remaining chunks."""
-    if not data.startswith(MAGIC):
-        if node.keyring is None:
-            raise DecryptionError(
-                "the file is encrypted or corrupt; start the nodes with the secret and cluster "
-                "label that were used to create the backup"
-            )
+    """Authenticate and decode a backup into its log position, header and remaining chunks."""
+    if data.startswith(MAGIC):
+        if keyring is not None and not allow_unauthenticated:
+            raise DecryptionError(_PROBLEMS["plain"])
+    elif keyring is None:
+        raise DecryptionError(_PROBLEMS["encrypted"])
+    else:
         try:
-            data = node.keyring.decrypt_value(data, _CONTEXT)
+            data = keyring.decrypt_value(data, _CONTEXT, allow_exposed=allow_unauthenticated)
         except DecryptionError as error:
-            raise DecryptionError(
-                "the file was encrypted with a different secret or cluster label; start the nodes "
-                "with the original secret and label"
-            ) from error
+            raise DecryptionError(_PROBLEMS[error.reason]) from error
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     return mark, _decode_header(first), tuple(chunks)

@@ -722,7 +722,9 @@ class Node(Handle):
             self._kernel, log if events else None, buckets, stale=stale, timeout=timeout
         )
 
-    async def restore(self, data: bytes, *, timeout: float = 30.0) -> None:
+    async def restore(
+        self, data: bytes, *, allow_unauthenticated: bool = False, timeout: float = 30.0
+    ) -> None:
         """Replace the cluster's data with a backup from this cluster or another one.
 
         Locks and in-memory buckets are unaffected, and new fencing tokens are greater than all
@@ -731,19 +733,28 @@ class Node(Handle):
 
         Args:
             data: A backup, as returned by `backup`.
+            allow_unauthenticated: If true, a cluster with a secret also accepts a backup that is
+                not encrypted, or that was taken before a member was revoked. Someone else could
+                have forged such a file, including its accounts. Defaults to false.
             timeout: Seconds to wait for the restore. Defaults to 30.
 
         Raises:
             NoQuorumError: If a quorum of voters didn't respond in time. Nothing was changed.
             UncertainError: If the data was replaced, but this node didn't become ready again in
                 time.
-            RejectedError: If `data` is not a valid backup or was encrypted with a different secret,
-                or if this node is not a voter. Nothing was changed.
+            RejectedError: If `data` is not a valid backup or fails authentication
+                (`unauthenticated`), or if this node is not a voter. Nothing was changed.
         """
         from microos._node.backup import restore  # Imported lazily.
 
         require_seconds("timeout", timeout)
-        await restore(self._kernel, self._event_log(), data, timeout=timeout)
+        await restore(
+            self._kernel,
+            self._event_log(),
+            data,
+            allow_unauthenticated=allow_unauthenticated,
+            timeout=timeout,
+        )
 
     def _event_log(self) -> EventLog:
         log = self.event._log

@@ -60,6 +60,8 @@ class AuthDriver(Handle):
         if settings.client_id:
             access.renewed = self.own_token.renewed
         kernel.machines.register(self.log.machine, self._on_event)
+        if kernel.keyring is not None:
+            kernel.keyring.on_change.append(lambda: self._on_event(None))
         kernel.tasks.on_start(self._run)
 
     def new_secret(self) -> str:

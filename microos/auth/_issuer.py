@@ -15,7 +15,7 @@ import trio
 
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity
-from microos._security.keyring import Keyring
+from microos._security.keyring import DecryptionError, Keyring
 from microos.auth import _tokens as tokens
 from microos.auth._log import AuthLog
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
@@ -79,6 +79,7 @@ class TokenIssuer:
         self._settings = settings
         self._clock = kernel.runtime.clock
         self._log = log
+        log.machine.is_trusted = self._is_trusted
         self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
@@ -176,6 +177,20 @@ class TokenIssuer:
                 "nodes"
             )
         return keyring
+
+    def _is_trusted(self, key: SigningKey) -> bool:
+        """Return whether the cluster secret that protects a signing key is still trusted.
+
+        A key thus becomes invalid as soon as this node revokes a member or drops a shared secret,
+        even if the key is committed later or returns with a backup.
+        """
+        if self._kernel.keyring is None:
+            return True  # An untrusted client only receives the keys that its member trusts.
+        try:
+            tokens.decrypt_key(key, self._kernel.keyring)
+        except DecryptionError:
+            return False
+        return True
 
     async def _signing_key(self) -> SigningKey:
         """Return the current signing key, first rotating it if it is missing or too old."""

@@ -20,7 +20,7 @@ Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -115,7 +115,13 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     name = "accounts"
 
     def __init__(self) -> None:
+        self.is_trusted: Callable[[SigningKey], bool] = lambda key: True
+        """Whether this node trusts a signing key. This is local, so commands must not use it."""
         self.load(_AuthState())
+
+    def trusted_keys(self) -> dict[str, SigningKey]:
+        """Return the signing keys whose tokens this node accepts, oldest first."""
+        return {id: key for id, key in self.keys.items() if self.is_trusted(key)}
 
     def load(self, state: _AuthState) -> None:
         self.revision = state.revision

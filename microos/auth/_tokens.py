@@ -106,7 +106,7 @@ def key_set(machine: AuthMachine) -> dict[str, Any]:
     return {
         "keys": [
             {**_jwk(key.public), "kid": key.id, "alg": ALGORITHM, "use": "sig"}
-            for key in machine.keys.values()
+            for key in machine.trusted_keys().values()
         ]
     }
 
@@ -145,7 +145,7 @@ class TokenCodec:
         Signatures need to be verified again only if a signing key has been removed.
         """
         self._known.clear()
-        if not self._public.keys() <= self._machine.keys.keys():
+        if not self._public.keys() <= self._machine.trusted_keys().keys():
             self._public.clear()
             self._signed.clear()
 
@@ -256,6 +256,12 @@ class TokenCodec:
                 reason="unauthenticated",
             )
         if id not in self._public:
+            if not self._machine.is_trusted(key):
+                raise UnknownKeyError(
+                    "the token's signing key was revoked along with a machine or a cluster secret; "
+                    "request a new token",
+                    reason="unauthenticated",
+                )
             self._public[id] = jose().jwk.OKPKey.import_key(_jwk(key.public))
         return self._public[id]
 

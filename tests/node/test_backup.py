@@ -98,3 +98,29 @@ def test_a_corrupt_backup_changes_nothing() -> None:
         assert (await cluster[0].config.read_latest("orders")).value == 2
 
     run_cluster(scenario, 1)
+
+
+def test_a_cluster_with_a_secret_only_restores_a_backup_that_it_can_authenticate() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for number, secret in enumerate((SECRET, None, format_key(b"b" * 32))):
+            cluster.start(number, seeds=(), bootstrap="solo", secret=secret)
+            await cluster.machines[number].opened.wait()
+            await cluster[number].config.set("owner", number)
+        node = cluster[0]
+        own, plain, foreign = [await each.backup() for each in cluster.nodes]
+        tampered = own[:200] + bytes([own[200] ^ 1]) + own[201:]
+
+        for data, is_allowed, problem in (
+            (plain, False, "is not encrypted.*--allow-unauthenticated"),
+            (foreign, True, "a different secret"),
+            (tampered, True, "has been tampered with"),
+        ):
+            with pytest.raises(RejectedError, match=f"nothing was changed.*{problem}") as caught:
+                await node.restore(data, allow_unauthenticated=is_allowed)
+            assert caught.value.reason == "unauthenticated"
+        assert (await node.config.read_latest("owner")).value == 0
+
+        await node.restore(plain, allow_unauthenticated=True)
+        assert node.config.get("owner") == 1
+
+    run_cluster(scenario, 3, first=0, settings=Settings.local(secret=SECRET))

@@ -57,6 +57,7 @@ async def restore(
     *,
     data: Annotated[bytes, Meta(max_length=limits.MIB), HIDDEN],
     is_last: Annotated[bool, HIDDEN],
+    allow_unauthenticated: bool = False,
     caller: AdminCaller,
 ) -> Acknowledged:
     """Restore the cluster's durable data from a backup.
@@ -68,6 +69,10 @@ async def restore(
     If all machines were lost, first start a new cluster with the same cluster secret and label,
     then restore the backup into it.
 
+    Args:
+        allow_unauthenticated: Accept a backup that isn't encrypted, or that was taken before a
+            member was revoked. Someone else could have forged such a file, including its accounts.
+
     Example:
         microos restore /backups/monday
     """
@@ -77,5 +82,7 @@ async def restore(
     if is_last:
         data = bytes(caller.upload)
         caller.upload.clear()
-        await node.restore(data, timeout=caller.timeout)
+        await node.restore(
+            data, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
+        )
     return Acknowledged()

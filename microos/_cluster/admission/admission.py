@@ -68,6 +68,7 @@ from microos._storage.files import write_small
 from microos.errors import (
     ConflictError,
     MicroosError,
+    RejectedError,
     RemoteProtocolError,
     StorageError,
     UnauthorizedError,
@@ -189,6 +190,7 @@ class AdmissionController:
 
         Raises:
             ConflictError: If no member matches, or more than one does.
+            RejectedError: If the member is this machine.
             UnavailableError: If the remaining live voters would not form a majority.
         """
         current = self.registry.remaining()
@@ -200,6 +202,11 @@ class AdmissionController:
             raise ConflictError(
                 f"{how_many} named {name!r}; run `microos cluster list` to see names and IDs",
                 reason="absent",
+            )
+        if current[found[0]].key == self._me.key:
+            raise RejectedError(
+                f"{name!r} cannot revoke itself, because it would know the keys that it generates "
+                "to replace its own; revoke it from another member"
             )
         await self.rotate(timeout, found[0])
 
