@@ -111,8 +111,9 @@ class ClusterCredentials(Handle):
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
         """Permanently revoke a machine's membership.
 
-        All members disconnect from the revoked machine, and the shared cluster key is rotated.
-        Unused join tokens are invalidated too, because the machine may have created them.
+        All nodes disconnect from the revoked machine and stop trusting every key that it knew. This
+        invalidates all access tokens and unused join tokens, and earlier backups can only be
+        restored with `allow_unauthenticated`. Services renew their tokens automatically.
 
         Args:
             node: The name or ID of the machine's node.
@@ -120,6 +121,7 @@ class ClusterCredentials(Handle):
 
         Raises:
             ConflictError: If `node` doesn't identify exactly one member.
+            RejectedError: If `node` is this machine.
             UnavailableError: If too few voters would remain.
         """
         await self._admission().revoke(node, timeout)
