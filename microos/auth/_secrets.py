@@ -91,7 +91,7 @@ class SecretChecker:
     async def _verify(
         self, name: str, secret: str, account: StoredAccount | None, address: str | None
     ) -> bool:
-        """Return whether a secret is correct. All failures take equally long, whatever the cause."""
+        """Return whether a secret is correct. Every kind of failure takes equally long."""
         hash = "" if account is None or account.is_disabled else account.secret
         if passwords.matches_generated(secret, hash):
             return True

@@ -429,7 +429,7 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a = cluster[0]
-        secret = await a.auth.accounts.create("worker", scopes=["write"])
+        secret = await a.auth.accounts.create("worker", secret="correct horse", scopes=["write"])
         cluster.start(2, auth=AuthSettings(client_id="worker", client_secret=secret))
         await cluster.machines[2].opened.wait()
         c = cluster[2]

@@ -36,7 +36,7 @@ PASSWORD = "correct horse"
 def test_every_route_limits_guesses_but_accepts_a_generated_secret(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(passwords, "verify_secret", lambda secret, hash: secret == PASSWORD)
+    monkeypatch.setattr(passwords, "verify_secret", lambda secret, _: secret == PASSWORD)
 
     async def attempts(route: Callable[[str], Awaitable[object]], *secrets: str) -> Counter[str]:
         outcomes = Counter[str]()
