@@ -376,6 +376,13 @@ Once the limit is reached, revoking a token also revokes all other tokens for th
 ACCOUNT_CHANGES = 10_000
 """The number of audit records retained for account and rule changes, and separately for logins."""
 
+REJECTION_RECORDS = 1000
+"""The number of audit records retained for each kind of bad input, such as invalid tokens."""
+
+REJECTION_TEXT_LENGTH = 300
+
+REJECTION_COUNT_MAX = 1_000_000_000
+
 DENIAL_KINDS_MAX = 1000
 """The maximum number of distinct kinds of denied request that a node keeps counters for."""
 

@@ -18,7 +18,7 @@ from microos.errors import RemoteProtocolError
 
 
 class AuditRecord(msgspec.Struct, frozen=True, gc=False):
-    """An audit log entry for a login, or a change to an account, rule, key, machine or document.
+    """An audit log entry for a login, a rejection, or a change to an account, rule or document.
 
     Example:
         >>> record = microos.auth.AuditRecord(

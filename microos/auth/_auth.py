@@ -115,13 +115,16 @@ class Auth(Handle):
     async def verify(self, token: str) -> Identity:
         """Verify an access token and return the identity that it proves.
 
-        This method performs I/O only if the node hasn't received the token's signing key yet.
+        This method performs I/O only if the token is newer than this node's replica of the
+        accounts and keys, or if an untrusted client hasn't seen the token since they last changed.
 
         Args:
             token: The encoded JWT, without a `Bearer` prefix.
 
         Raises:
-            UnauthorizedError: If the token is invalid (`unauthenticated`); the message says why.
+            UnauthorizedError: If the token is invalid (`unauthenticated`). The message says why,
+                and `facts["problem"]` is `forged`, `foreign`, `expired`, `premature`, `revoked` or
+                `misdirected`. The rejection is recorded in the audit log.
         """
         return await self._issuer.verify(token)
 
@@ -145,7 +148,7 @@ class Auth(Handle):
         id = login_of(token)
         if id is None:
             try:
-                identity = await self.verify(token)
+                identity = await self._issuer.inspect(token)
             except UnauthorizedError:
                 return
             claims = tokens.claims_of(token)
@@ -187,28 +190,35 @@ class Auth(Handle):
 
     def keys(self) -> dict[str, Any]:
         """Return the public signing keys as a JWK set (RFC 7517), for external verifiers."""
-        return tokens.key_set(self._machine)
+        return tokens.key_set(self._machine, self._kernel.runtime.clock.wall())
 
-    async def rotate(self, *, timeout: float = TIMEOUT) -> None:
+    async def rotate(self, *, invalidate: bool = False, timeout: float = TIMEOUT) -> None:
         """Rotate the signing key. Tokens signed with the old key remain valid until they expire.
 
         The key is also rotated automatically every 30 days.
 
         Args:
+            invalidate: Whether to invalidate all earlier keys immediately, along with every access
+                token that they signed. Use this if a key may have leaked. Defaults to false.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
-        await self._issuer.rotate(timeout)
+        await self._issuer.rotate(timeout, invalidate=invalidate)
 
     @any_thread
     def audit(self, *, limit: int = 100) -> tuple[AuditRecord, ...]:
-        """Return recent logins and changes to accounts, rules, keys and machines, newest first.
+        """Return recent audit records, newest first.
 
-        The records are replicated to every node, so this method does no I/O.
+        They cover logins, rejected tokens and backups, and changes to accounts, rules, keys and
+        machines. Every node holds a replica, so this method does no I/O.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.
         """
-        trails = [self._machine.audit, self._machine.login_audit]
+        trails = [
+            self._machine.audit,
+            self._machine.login_audit,
+            *self._machine.rejections.values(),
+        ]
         if self._kernel.admission is not None:
             trails.append(self._kernel.admission.registry.audit)
         return newest_first(trails, limit)

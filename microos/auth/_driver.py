@@ -51,12 +51,14 @@ class AuthDriver(Handle):
         self._access = access = kernel.access
         self.log = AuthLog(kernel, name)
         self.issuer = TokenIssuer(kernel, settings, self.log, services)
+        self.rejections = self.issuer.rejections
         self.secrets = SecretChecker(kernel, self.log)
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
         access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
         access.learn = self._sync_policy
         # Authorization rules can't be enforced without a cluster secret.
-        access.is_known = kernel.settings.secret is None or kernel.local.has_state
+        is_encrypted = kernel.keyring is not None or kernel.local.is_untrusted
+        access.is_known = not is_encrypted or kernel.local.has_state
         if settings.client_id:
             access.renewed = self.own_token.renewed
         kernel.machines.register(self.log.machine, self._on_event)

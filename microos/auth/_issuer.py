@@ -6,7 +6,7 @@ needed only to rotate the signing key, which happens every 30 days.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from math import inf
 
@@ -20,6 +20,7 @@ from microos.auth import _tokens as tokens
 from microos.auth._log import AuthLog
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
 from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
+from microos.auth._rejections import RejectionAuditor
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -80,6 +81,7 @@ class TokenIssuer:
         self._clock = kernel.runtime.clock
         self._log = log
         log.machine.is_trusted = self._is_trusted
+        self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
@@ -204,12 +206,12 @@ class TokenIssuer:
                     raise
         return next(reversed(self._log.machine.keys.values()))
 
-    async def rotate(self, timeout: float) -> None:
-        """Create a new signing key and make it the current one."""
+    async def rotate(self, timeout: float, *, invalidate: bool = False) -> None:
+        """Create a new signing key and make it the current one. See `Auth.rotate`."""
         newest = next(reversed(self._log.machine.keys), "")
         audit_context = self._log.audit_context()
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), audit_context.time)
-        await self._log.submit(AddSigningKey(audit_context, key, newest), timeout)
+        await self._log.submit(AddSigningKey(audit_context, key, newest, invalidate), timeout)
 
     async def _reencrypt(self) -> None:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""
@@ -221,9 +223,23 @@ class TokenIssuer:
     # Verification.
 
     async def verify(self, token: str) -> Identity:
-        """Verify a token as `Auth.verify` does, catching up first if its key is unknown."""
+        """Verify a token as `Auth.verify` does, and audit its rejection."""
         try:
-            return self.tokens.verify(token)
+            return await self._check(self.tokens.verify, token)
+        except UnauthorizedError as error:
+            self.rejections.record("reject token", str(error.facts.get("problem", "")), str(error))
+            raise
+
+    async def inspect(self, token: str) -> Identity:
+        """Verify a token that is being asked about rather than used, whatever its audience."""
+        return await self._check(self.tokens.inspect, token)
+
+    async def _check(self, check: Callable[[str], Identity], token: str) -> Identity:
+        """Run `check`, and repeat it after catching up if this node may be behind the issuer."""
+        try:
+            return check(token)
+        except tokens.NewerTokenError:
+            await self._log.catch_up()
         except tokens.UnknownKeyError:
             async with self._looking_for_key:
                 # Rate-limit key lookups, because new signing keys are rare but an attacker can send
@@ -231,4 +247,4 @@ class TokenIssuer:
                 if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
                     self._last_key_lookup = self._clock.now()
                     await self._log.catch_up()
-            return self.tokens.verify(token)
+        return check(token)

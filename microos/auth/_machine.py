@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import get_args
 
 import msgspec
 
@@ -41,7 +42,9 @@ from microos.auth._messages import (
     ExchangeCode,
     IssueCode,
     LoginGranted,
+    RecordRejection,
     RefreshLogin,
+    RejectionAction,
     RemoveRule,
     RevokeAccess,
     SetPolicyMode,
@@ -106,6 +109,7 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     revoked: tuple[tuple[str, int], ...] = ()
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
+    rejections: dict[str, AuditSnapshot] = {}
 
 
 class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
@@ -140,6 +144,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         """Maps revoked token and login IDs to the log time at which they expire, oldest first."""
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
+        self.rejections = {
+            action: AuditTrail(limits.REJECTION_RECORDS, state.rejections.get(action))
+            for action in get_args(RejectionAction)
+        }
 
     def execute(
         self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -149,8 +157,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         self.revision = pack_position(stamp.epoch, stamp.index)
         events.append(AuthStateChanged())  # Even a rejected command can revoke a login.
         result = self._apply(command, stamp.time)
-        if isinstance(result, LoginGranted):
-            events.clear()  # A new login doesn't change any authorization decision.
+        if isinstance(result, LoginGranted) or isinstance(command, RecordRejection):
+            events.clear()  # Neither changes any authorization decision.
         return result
 
     def _apply(self, command: AuthCommand, now: int) -> AuthResult:
@@ -226,6 +234,17 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                 self._revoke(id, account, now)
                 self._log(command, "revoke token", account)
                 return AuthCommandApplied()
+            case RecordRejection(context, rejection):
+                others = f" (and {rejection.count - 1} more)" * (rejection.count > 1)
+                self.rejections[rejection.action].append(
+                    context.record(
+                        self.revision,
+                        rejection.action,
+                        rejection.target,
+                        rejection.details + others,
+                    )
+                )
+                return AuthCommandApplied()
 
     # Accounts and keys.
 
@@ -247,8 +266,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         return account
 
     def _add_key(self, command: AddSigningKey, now: int) -> AuthResult:
+        if command.invalidates:
+            self.keys.clear()
         newest = next(reversed(self.keys), "")
-        if newest == command.after and command.key.id not in self.keys:
+        if newest in ("", command.after) and command.key.id not in self.keys:
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
                 raise LimitError(
                     f"the limit of {limits.SIGNING_KEYS_MAX} signing keys has been reached; the "
@@ -256,9 +277,14 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                     reason="count",
                 )
             if newest:
-                self.keys[newest] = msgspec.structs.replace(self.keys[newest], replaced=max(1, now))
-            self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0)
-            self._log(command, "replace signing key", command.key.id)
+                self.keys[newest] = msgspec.structs.replace(
+                    self.keys[newest],
+                    replaced=max(1, now),
+                    expires=command.audit_context.time + REVOCATION_RETENTION * 1000,
+                )
+            self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
+            details = "all earlier keys invalidated" * command.invalidates
+            self._log(command, "replace signing key", command.key.id, details)
         return AuthCommandApplied()
 
     # Logins.
@@ -406,6 +432,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             tuple(self.revoked.items()),
             self.audit.snapshot(),
             self.login_audit.snapshot(),
+            {action: trail.snapshot() for action, trail in self.rejections.items()},
         )
 
     def check(self) -> None:

@@ -5,7 +5,7 @@ authorization codes and refresh tokens are hashed with SHA-256, and private keys
 the cluster secret.
 """
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -24,6 +24,12 @@ LogTime = Annotated[int, msgspec.Meta(ge=0)]
 It has no upper bound, because a login's expiry time may exceed the maximum timestamp of a Raft log
 entry (`raft/messages.py`).
 """
+
+RejectionAction = Literal["reject token", "reject backup", "fetch provider keys"]
+"""The audit actions that record bad input or a failure, rather than a change."""
+
+TokenProblem = Literal["forged", "foreign", "expired", "premature", "revoked", "misdirected"]
+"""Why a token is invalid, as found in the error's `facts["problem"]`."""
 
 
 class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
@@ -55,16 +61,22 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SigningKey(msgspec.Struct, frozen=True, array_like=True):
-    """An Ed25519 key pair for signing tokens."""
+    """A P-256 key pair for signing tokens."""
 
     id: Name
-    public: Digest
+    public: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
+    """The coordinates of the public point."""
     encrypted_key: Annotated[bytes, msgspec.Meta(max_length=256)]
     """The private key, encrypted with the cluster secret."""
     created: Number = 0
     """The key's creation time as Unix time in milliseconds, by the creating node's clock."""
     replaced: LogTime = 0
     """The log time at which a newer key replaced this one, or 0 if this key is current."""
+    expires: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """When the replaced key stops being valid, as Unix time in milliseconds.
+
+    Log time can't serve this purpose, because the state machine sees it only during a command.
+    """
 
 
 class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
@@ -133,6 +145,8 @@ class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     key: SigningKey
     after: Text
     """The ID of the key to replace. If that key is no longer current, the command has no effect."""
+    invalidates: bool = False
+    """Whether to remove all other keys immediately, regardless of `after`."""
 
 
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -193,6 +207,22 @@ class RevokeAccess(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """The token's account, for the audit trail."""
 
 
+class Rejection(msgspec.Struct, frozen=True, array_like=True):
+    """The latest of `count` similar rejections."""
+
+    action: RejectionAction
+    target: Annotated[str, msgspec.Meta(max_length=limits.REJECTION_TEXT_LENGTH)]
+    details: Annotated[str, msgspec.Meta(max_length=limits.REJECTION_TEXT_LENGTH)]
+    count: Annotated[int, msgspec.Meta(ge=1, le=limits.REJECTION_COUNT_MAX)] = 1
+
+
+class RecordRejection(msgspec.Struct, frozen=True, array_like=True, tag=12):
+    """Add an audit record, and change nothing else."""
+
+    audit_context: AuditContext
+    rejection: Rejection
+
+
 AuthCommand = (
     CreateAccount
     | UpdateAccount
@@ -205,6 +235,7 @@ AuthCommand = (
     | ExchangeCode
     | RefreshLogin
     | RevokeAccess
+    | RecordRejection
 )
 
 

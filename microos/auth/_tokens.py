@@ -1,6 +1,6 @@
 """Access tokens: signed JWTs that every node can verify locally (RFC 9068).
 
-    header   {"alg": "Ed25519", "typ": "at+jwt", "kid": …}
+    header   {"alg": "ES256", "typ": "at+jwt", "kid": …}
     claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster
 
 `sid` identifies the login, and `rev` is the Raft log revision at which the token was issued. The
@@ -11,14 +11,17 @@ A token issued over HTTP uses the authorization server's URL as its `iss` claim 
 Unless `auth.issuer` is set, that URL differs from node to node, so the token also includes a
 `cluster` claim, which nodes verify instead of `iss`.
 
-This is the only module that imports joserfc.
+joserfc verifies the tokens. They are signed without it, because it draws the ECDSA nonce from the
+operating system, whereas the simulator needs the deterministic one of RFC 6979.
 """
 
 from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from hashlib import sha256
+from math import inf
 from typing import Any
 
 import msgspec
@@ -29,11 +32,14 @@ from microos._base.extras import missing_extra
 from microos._security.access import LEEWAY, Identity
 from microos._security.keyring import Keyring
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX, AuthMachine
-from microos.auth._messages import SigningKey, StoredAccount
+from microos.auth._messages import SigningKey, StoredAccount, TokenProblem
 from microos.errors import LimitError, UnauthorizedError
 
-ALGORITHM = "Ed25519"
+ALGORITHM = "ES256"
 TYPE = "at+jwt"
+
+CURVE_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+"""The order of the P-256 group (NIST SP 800-186, §3.2.1.3)."""
 
 
 class _TokenClaims(msgspec.Struct, frozen=True):
@@ -58,6 +64,10 @@ class UnknownKeyError(UnauthorizedError):
     """The token's signing key is unknown to this node, because it is too new or has expired."""
 
 
+class NewerTokenError(UnauthorizedError):
+    """The token is authentic, but was issued after an account change that this node lacks."""
+
+
 def jose() -> Any:
     """Import and return `joserfc`, or raise an `ImportError` that names the missing extra."""
     try:
@@ -74,11 +84,10 @@ def new_key(entropy: Callable[[int], bytes], keyring: Keyring, time: int) -> Sig
     Args:
         time: The current Unix time in milliseconds.
     """
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-    seed = entropy(32)
-    public = Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
-    id = jose().jwk.OKPKey.import_key(_jwk(public)).thumbprint()
+    seed = entropy(40)
+    point = _private_key(seed).public_key().public_numbers()
+    public = point.x.to_bytes(32) + point.y.to_bytes(32)
+    id = jose().jwk.ECKey.import_key(_jwk(public)).thumbprint()
     return SigningKey(
         id, public, keyring.encrypt_value(seed, entropy(12), ("signing key", id)), time
     )
@@ -89,10 +98,36 @@ def decrypt_key(key: SigningKey, keyring: Keyring) -> bytes:
     return keyring.decrypt_value(key.encrypted_key, ("signing key", key.id))
 
 
-def _jwk(public: bytes, private: bytes = b"") -> dict[str, str]:
-    """Format an Ed25519 key as a JSON Web Key."""
-    key = {"kty": "OKP", "crv": "Ed25519", "x": base64url(public)}
-    return key | {"d": base64url(private)} if private else key
+def _private_key(seed: bytes) -> Any:
+    """Derive a private key from 40 random bytes (FIPS 186-5, §A.2.1)."""
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    return ec.derive_private_key(int.from_bytes(seed) % (CURVE_ORDER - 1) + 1, ec.SECP256R1())
+
+
+def _encode(header: dict[str, Any], claims: dict[str, Any], private_key: Any) -> str:
+    """Return a signed JWT in the compact serialization (RFC 7515, and RFC 7518, §3.4)."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec, utils
+    from cryptography.hazmat.primitives.hashes import SHA256
+
+    try:
+        algorithm = ec.ECDSA(SHA256(), deterministic_signing=True)
+    except UnsupportedAlgorithm:  # OpenSSL is older than 3.2, or in FIPS mode.
+        algorithm = ec.ECDSA(SHA256())
+    content = ".".join(base64url(msgspec.json.encode(part)) for part in (header, claims))
+    r, s = utils.decode_dss_signature(private_key.sign(content.encode(), algorithm))
+    return f"{content}.{base64url(r.to_bytes(32) + s.to_bytes(32))}"
+
+
+def _jwk(public: bytes) -> dict[str, str]:
+    """Format a public key as a JSON Web Key."""
+    return {"kty": "EC", "crv": "P-256", "x": base64url(public[:32]), "y": base64url(public[32:])}
+
+
+def _expiry_of(key: SigningKey) -> float:
+    """Return the Unix time from which a key is no longer accepted or published."""
+    return key.expires / 1000 or inf
 
 
 def base64url(data: bytes) -> str:
@@ -100,13 +135,13 @@ def base64url(data: bytes) -> str:
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def key_set(machine: AuthMachine) -> dict[str, Any]:
-    """Return the public keys as a JWK set (RFC 7517), for external verifiers."""
-    jose()
+def key_set(machine: AuthMachine, now: float) -> dict[str, Any]:
+    """Return the public keys that are valid at the Unix time `now`, as a JWK set (RFC 7517)."""
     return {
         "keys": [
             {**_jwk(key.public), "kid": key.id, "alg": ALGORITHM, "use": "sig"}
             for key in machine.trusted_keys().values()
+            if now < _expiry_of(key)
         ]
     }
 
@@ -131,8 +166,8 @@ class TokenCodec:
         self._issuer = issuer
         self._services = services
         self._wall = wall
-        self._signed: dict[str, _TokenClaims] = {}
-        """The claims of tokens with a verified signature, oldest first."""
+        self._signed: dict[str, tuple[str, _TokenClaims]] = {}
+        """The key IDs and claims of tokens with a verified signature, oldest first."""
         self._known: dict[str, Identity] = {}
         """The identities of the verified tokens that are currently valid."""
         self._public: dict[str, Any] = {}
@@ -165,8 +200,7 @@ class TokenCodec:
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
         if self._private[0] != key.id:
-            jwk = _jwk(key.public, decrypt_key(key, keyring))
-            self._private = (key.id, jose().jwk.OKPKey.import_key(jwk))
+            self._private = (key.id, _private_key(decrypt_key(key, keyring)))
         now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {
             "iss": issuer or cluster,
@@ -186,7 +220,7 @@ class TokenCodec:
         if account.metadata:
             claims["meta"] = account.metadata
         header = {"alg": ALGORITHM, "typ": TYPE, "kid": key.id}
-        token: str = jose().jwt.encode(header, claims, self._private[1], algorithms=[ALGORITHM])
+        token = _encode(header, claims, self._private[1])
         if len(token) > limits.TOKEN_BYTES:
             raise LimitError(
                 f"the token for {account.name!r} would be {len(token)} bytes, which exceeds the "
@@ -202,107 +236,132 @@ class TokenCodec:
         return None
 
     def verify(self, token: str) -> Identity:
-        """Verify a token and return its identity.
+        """Verify a token that was sent to this process, and return its identity.
 
         This takes about 0.3 ms for a new token, and 5 µs to revalidate a known token after the
         cache has been invalidated.
 
         Raises:
-            UnknownKeyError: If this node doesn't have the signing key.
+            UnknownKeyError, NewerTokenError: If this node may need to catch up with the Raft log.
             UnauthorizedError: If the token is invalid; the message says why.
             ImportError: If the `auth` extra is not installed.
         """
         identity = self.cached_identity(token)
-        if identity is not None:
-            return identity
-        claims = self._signed.get(token)
-        if claims is None:
-            claims = self._verify_signature(token)
+        if identity is None:
+            identity = self.inspect(token)
+            if identity.audience and identity.audience.isdisjoint(self._services):
+                audience = ", ".join(sorted(identity.audience))
+                raise invalid_token("misdirected", f"its audience is restricted to {audience}")
+            self._known[token] = identity
+        return identity
+
+    def inspect(self, token: str) -> Identity:
+        """Like `verify`, but accept a token for any audience."""
+        signed = self._signed.get(token)
+        if signed is None:
+            signed = self._verify_signature(token)
             if len(self._signed) >= limits.DECISIONS_MAX:
                 oldest = next(iter(self._signed))
                 del self._signed[oldest]
                 self._known.pop(oldest, None)
-            self._signed[token] = claims
-        identity = self._known[token] = self._identity(claims, token)
-        return identity
-
-    def _verify_signature(self, token: str) -> _TokenClaims:
-        """Verify a token's signature and return its claims."""
-        if len(token) > limits.TOKEN_BYTES:
-            raise _invalid_token(f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes")
-        joserfc = jose()
-        try:
-            decoded = joserfc.jwt.decode(token, self._key, algorithms=[ALGORITHM])
-        except UnauthorizedError:
-            raise
-        except (joserfc.errors.JoseError, ValueError, TypeError) as error:
-            raise _invalid_token(
-                "it was not signed by this cluster, or has been tampered with"
-            ) from error
-        if decoded.header.get("typ") != TYPE:
-            raise _invalid_token("it is not an access token")
-        try:
-            return msgspec.convert(decoded.claims, _TokenClaims)
-        except DECODE_ERRORS as error:
-            raise _invalid_token(f"its claims are malformed: {error}") from error
-
-    def _key(self, found: Any) -> Any:
-        """Look up the signing key by `kid`. Nothing else in the header is trusted."""
-        id = found.headers().get("kid")
-        key = self._machine.keys.get(id) if isinstance(id, str) else None
-        if key is None:
-            raise UnknownKeyError(
-                "the token was signed with an unknown or expired key; request a new token",
-                reason="unauthenticated",
-            )
-        if id not in self._public:
-            if not self._machine.is_trusted(key):
-                raise UnknownKeyError(
-                    "the token's signing key was revoked along with a machine or a cluster secret; "
-                    "request a new token",
-                    reason="unauthenticated",
-                )
-            self._public[id] = jose().jwk.OKPKey.import_key(_jwk(key.public))
-        return self._public[id]
-
-    def _identity(self, claims: _TokenClaims, token: str) -> Identity:
-        machine, now, issuer = self._machine, self._wall(), self._issuer()
+            self._signed[token] = signed
+        key_id, claims = signed
+        now, issuer = self._wall(), self._issuer()
+        key_expiry = _expiry_of(self._signing_key(key_id, token))
         if (origin := claims.cluster or claims.iss) != issuer:
-            raise _invalid_token(f"it was issued by {origin!r}, but this cluster is {issuer!r}")
+            raise _foreign_token(origin, issuer)
         if claims.exp + LEEWAY <= now:
-            raise _invalid_token("it has expired")
+            raise invalid_token("expired", "it has expired")
+        if key_expiry <= now:
+            raise invalid_token("expired", "its signing key has expired")
         if max(claims.iat, claims.nbf) - LEEWAY > now:
-            raise _invalid_token("it is not yet valid; check for clock skew between hosts")
+            raise invalid_token(
+                "premature", "it is not yet valid; check for clock skew between hosts"
+            )
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
-        if issuer not in audience and not audience & frozenset(self._services):
-            raise _invalid_token(f"its audience is restricted to {', '.join(sorted(audience))}")
-        for name in dict.fromkeys([claims.sub, claims.client_id]):
-            account = machine.accounts.get(name)
-            # The token may have been issued after the latest account change that this node has
-            # applied.
-            if claims.rev < (machine.revision if account is None else account.valid_from):
-                raise _invalid_token(
-                    f"the account {name!r} was modified or deleted after the token was issued"
-                )
-            if account is not None and account.is_disabled:
-                raise _invalid_token(f"the account {name!r} is disabled")
-        if claims.jti in machine.revoked or claims.sid in machine.revoked:
-            raise _invalid_token("it was revoked")
-        subject = machine.accounts.get(claims.sub)
         return Identity(
             claims.sub,
             frozenset(claims.scope.split()),
             claims.client_id,
             frozenset() if issuer in audience else audience,
-            claims.exp,
+            min(claims.exp, key_expiry - LEEWAY),
             claims.meta,
             token,
-            frozenset() if subject is None else frozenset(subject.scopes),
+            self._held_scopes(claims),
         )
+
+    def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:
+        """Verify a token's signature, and return its key's ID and its claims."""
+        if len(token) > limits.TOKEN_BYTES:
+            raise invalid_token(
+                "forged", f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes"
+            )
+        joserfc = jose()
+
+        def public_key(unverified: Any) -> Any:
+            # Nothing in the header is trusted, apart from the key's ID.
+            key = self._signing_key(unverified.headers().get("kid"), token)
+            if key.id not in self._public:
+                if not self._machine.is_trusted(key):
+                    raise invalid_token(
+                        "revoked",
+                        "its signing key was revoked along with a machine or a cluster secret; "
+                        "request a new token",
+                        UnknownKeyError,
+                    )
+                self._public[key.id] = joserfc.jwk.ECKey.import_key(_jwk(key.public))
+            return self._public[key.id]
+
+        try:
+            decoded = joserfc.jwt.decode(token, public_key, algorithms=[ALGORITHM])
+        except UnauthorizedError:
+            raise
+        except (joserfc.errors.JoseError, ValueError, TypeError, RecursionError) as error:
+            reason = "it was not signed by this cluster, or has been tampered with"
+            raise self._unverifiable(token, reason, UnauthorizedError) from error
+        if decoded.header.get("typ") != TYPE:
+            raise invalid_token("forged", "it is not an access token")
+        try:
+            return decoded.header["kid"], msgspec.convert(decoded.claims, _TokenClaims)
+        except DECODE_ERRORS as error:
+            raise invalid_token("forged", f"its claims are malformed: {error}") from error
+
+    def _signing_key(self, key_id: object, token: str) -> SigningKey:
+        if isinstance(key_id, str) and key_id in self._machine.keys:
+            return self._machine.keys[key_id]
+        reason = "it was signed with an unknown or expired key; request a new token"
+        raise self._unverifiable(token, reason, UnknownKeyError)
+
+    def _unverifiable(
+        self, token: str, reason: str, kind: type[UnauthorizedError]
+    ) -> UnauthorizedError:
+        """Build the error for a token that is forged, unless it claims another issuer."""
+        origin = issuer = self._issuer()
+        with suppress(LookupError, AttributeError, ValueError, *DECODE_ERRORS):
+            claims = claims_of(token)
+            origin = claims.get("cluster") or claims["iss"]
+        if origin != issuer:
+            return _foreign_token(origin, issuer, kind)
+        return invalid_token("forged", reason, kind)
+
+    def _held_scopes(self, claims: _TokenClaims) -> frozenset[str]:
+        """Return all scopes of a token's account, or raise an error if the token was revoked."""
+        machine = self._machine
+        kind = NewerTokenError if claims.rev > machine.revision else UnauthorizedError
+        for name in dict.fromkeys([claims.sub, claims.client_id]):
+            account = machine.accounts.get(name)
+            if account is None or claims.rev < account.valid_from:
+                reason = f"the account {name!r} was modified or deleted after the token was issued"
+                raise invalid_token("revoked", reason, kind)
+            if account.is_disabled:
+                raise invalid_token("revoked", f"the account {name!r} is disabled", kind)
+        if claims.jti in machine.revoked or claims.sid in machine.revoked:
+            raise invalid_token("revoked", "it was revoked")
+        return frozenset(machine.accounts[claims.sub].scopes)
 
 
 def claims_of(token: str) -> dict[str, Any]:
-    """Decode the claims of a token that has already been verified."""
+    """Decode a token's claims without verifying them."""
     claims: dict[str, Any] = msgspec.json.decode(urlsafe_b64decode(token.split(".")[1] + "=="))
     return claims
 
@@ -317,5 +376,15 @@ def challenge_of(verifier: str) -> str:
     return base64url(digest(verifier))
 
 
-def _invalid_token(reason: str) -> UnauthorizedError:
-    return UnauthorizedError(f"invalid token: {reason}", reason="unauthenticated")
+def invalid_token(
+    problem: TokenProblem, reason: str, kind: type[UnauthorizedError] = UnauthorizedError
+) -> UnauthorizedError:
+    """Build the error for an invalid token. `problem` becomes the target of its audit record."""
+    return kind(f"invalid token: {reason}", reason="unauthenticated", problem=problem)
+
+
+def _foreign_token(
+    origin: object, issuer: str, kind: type[UnauthorizedError] = UnauthorizedError
+) -> UnauthorizedError:
+    reason = f"it was issued by {origin!r:.100}, but this cluster is {issuer!r}"
+    return invalid_token("foreign", reason, kind)

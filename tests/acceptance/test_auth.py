@@ -372,7 +372,7 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
 
         monkeypatch.setattr(ReplicatedLog, "barrier", look)
         for number in range(20):
-            header = f'{{"alg": "Ed25519", "typ": "at+jwt", "kid": "{number}"}}'
+            header = f'{{"alg": "ES256", "typ": "at+jwt", "kid": "{number}"}}'
             forged = ".".join([base64url(header.encode()), *token.split(".")[1:]])
             assert not await is_valid(node, forged)
             await cluster.sleep(0.01)
@@ -692,7 +692,7 @@ def test_forged_tokens_do_not_stall_a_partitioned_node() -> None:
         a, _, c = cluster.nodes
         secret = await a.auth.accounts.create("ann")
         _, *rest = (await a.auth.issue("ann", secret)).access_token.split(".")
-        forged = urlsafe_b64encode(b'{"alg": "Ed25519", "kid": "x"}').decode().rstrip("=")
+        forged = urlsafe_b64encode(b'{"alg": "ES256", "kid": "x"}').decode().rstrip("=")
         cluster.partition([0, 1], [2])
         await cluster.sleep(10.0)
 

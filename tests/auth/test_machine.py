@@ -242,7 +242,7 @@ class Model:
         newest = next(reversed(self.log.machine.keys), "")
         after = newest if one % 4 else "another"
         self.log.do(
-            AddSigningKey(ABOUT, SigningKey(f"key-{self.log.index}", bytes(32), b""), after)
+            AddSigningKey(ABOUT, SigningKey(f"key-{self.log.index}", bytes(64), b""), after)
         )
         rule = Rule(f"orders.{one}", two % 2 == 0)
         added = self.log.do(AddRule(ABOUT, rule))
@@ -301,7 +301,7 @@ def test_a_replaced_key_is_kept_until_its_last_token_has_expired() -> None:
     log = Log()
     log.now = 1
     for id, after in (("old", ""), ("new", "old"), ("late", "old")):
-        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(32), b""), after))
+        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(64), b""), after))
 
     log.now = REVOCATION_RETENTION
     log.do(SetPolicyMode(ABOUT, "off"))
@@ -315,7 +315,7 @@ def test_a_faulty_member_that_repeats_ids_breaks_no_invariant() -> None:
     """`Log` checks the invariants after each command."""
     log = Log()
     for id, after in (("old", ""), ("new", "old"), ("old", "new")):
-        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(32), b""), after))
+        log.do(AddSigningKey(ABOUT, SigningKey(id, bytes(64), b""), after))
     assert [*log.machine.keys] == ["old", "new"]
 
     for name in ("web", "ann"):

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from microos._security.keyring import Keyring
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount
-from microos.auth._tokens import TokenCodec, decrypt_key, jose, new_key
+from microos.auth._tokens import TokenCodec, _encode, _jwk, _private_key, decrypt_key, new_key
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
 
@@ -53,14 +53,8 @@ class Issuer:
         """Return a correctly signed token with modified claims or header."""
         head, body, _ = self.token().split(".")
         seed = decrypt_key(self.key, KEYRING)
-        private = {"kty": "OKP", "crv": "Ed25519", "x": text(self.key.public), "d": text(seed)}
-        return str(
-            jose().jwt.encode(
-                {**part(head), **(header or {})},
-                {**part(body), **claims},
-                jose().jwk.OKPKey.import_key(private),
-                algorithms=["Ed25519"],
-            )
+        return _encode(
+            {**part(head), **(header or {})}, {**part(body), **claims}, _private_key(seed)
         )
 
 
@@ -93,8 +87,7 @@ def unsigned(issuer: Issuer) -> str:
 def with_own_key(issuer: Issuer) -> str:
     """Return a token that embeds its own signing key in the header."""
     stranger = Issuer(seed=7)
-    public = {"kty": "OKP", "crv": "Ed25519", "x": text(stranger.key.public)}
-    return stranger.signed({"kid": issuer.key.id, "jwk": public})
+    return stranger.signed({"kid": issuer.key.id, "jwk": _jwk(stranger.key.public)})
 
 
 INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
@@ -111,6 +104,9 @@ INVALID: dict[str, tuple[str, Callable[[Issuer], str]]] = {
     "expired": ("expired", lambda issuer: issuer.signed(exp=NOW - 30)),
     "never ends": ("claims are malformed", lambda issuer: issuer.signed(exp=None)),
     "deleted account": ("modified or deleted", lambda issuer: issuer.signed(sub="bob", rev=-1)),
+    "unknown account": ("modified or deleted", lambda issuer: issuer.signed(sub="bob", rev=9)),
+    "unknown client": ("modified or deleted", lambda issuer: issuer.signed(client_id="bob")),
+    "key of another cluster": ("this cluster is", lambda _: Issuer(seed=7).signed(iss="shop:02")),
     "too long": ("maximum size of 8192 bytes", lambda issuer: issuer.token() + "A" * 8192),
 }
 

@@ -159,7 +159,7 @@ def test_authlib_completes_all_flows(server: Server) -> None:
         urls["token_endpoint"], authorization_response=found, state=state, code_verifier=VERIFIER
     )
     keys = jwk.KeySet.import_key_set(requests.get(urls["jwks_uri"], timeout=10).json())
-    claims = jwt.decode(token["access_token"], keys, algorithms=["Ed25519"]).claims
+    claims = jwt.decode(token["access_token"], keys, algorithms=["ES256"]).claims
     assert (claims["sub"], claims["client_id"], claims["iss"]) == ("ann", "shop", urls["issuer"])
 
     newer = session.refresh_token(urls["token_endpoint"])

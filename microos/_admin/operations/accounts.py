@@ -292,12 +292,21 @@ async def revoke(node: Node, *, token: TokenText, timeout: float) -> Acknowledge
     return Acknowledged()
 
 
-@operation("token.rotate", scope=ADMIN, show="signing key rotated")
-async def rotate(node: Node, *, timeout: float) -> Acknowledged:
+@operation(
+    "token.rotate",
+    scope=ADMIN,
+    confirm="all access tokens will be invalidated",
+    confirm_if=lambda arguments: arguments["invalidate"],
+    show="signing key rotated",
+)
+async def rotate(node: Node, *, invalidate: bool = False, timeout: float) -> Acknowledged:
     """Rotate the token signing key.
 
     Existing tokens remain valid until they expire. The key is also rotated automatically every 30
     days.
+
+    Args:
+        invalidate: Invalidate the earlier keys and all access tokens now, because a key has leaked.
     """
-    await node.auth.rotate(timeout=timeout)
+    await node.auth.rotate(invalidate=invalidate, timeout=timeout)
     return Acknowledged()
