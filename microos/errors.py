@@ -113,7 +113,7 @@ class UnavailableError(MicroosError):
     """The operation had no effect, so it is safe to retry.
 
     `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `retries`,
-    `bind` or `storage`, unless a subclass defines its own codes.
+    `bind`, `storage` or `provider`, unless a subclass defines its own codes.
 
     Example:
         >>> list_offers = microos.remote("offers.list", returns=list[str])

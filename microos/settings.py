@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_origin
 
 from msgspec import Meta
 from msgspec.structs import asdict, force_setattr
@@ -40,7 +40,7 @@ from microos._base.fields import (
     to_commented_toml,
     unknown_field_error,
 )
-from microos._base.types import DEFAULT_NODE, Address, is_loopback, parse_address
+from microos._base.types import DEFAULT_NODE, Address, is_loopback, is_secure_url, parse_address
 from microos.errors import SettingsError
 
 __all__ = [
@@ -49,6 +49,7 @@ __all__ = [
     "EventSettings",
     "GossipSettings",
     "KvSettings",
+    "OidcSettings",
     "RaftSettings",
     "RingSettings",
     "RpcSettings",
@@ -368,6 +369,57 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     """
 
 
+class OidcSettings(Section, frozen=True, kw_only=True):
+    """Accepts the access tokens of an external OpenID Connect provider. Requires the `auth` extra.
+    Use the same values on all nodes and clients.
+
+    Example:
+        >>> settings = microos.Settings.lan(
+        ...     oidc={"issuer": "https://login.example.com/realms/shop", "audience": "shop"}
+        ... )
+        >>> settings.oidc.scope_claims
+        ('scope', 'scp')
+    """
+
+    issuer: str = ""
+    """The provider's issuer URL, exactly as it appears in the `iss` claim. It must use HTTPS unless
+    it is a loopback address. If empty, only the cluster's own tokens are accepted.
+    """
+
+    audience: str = ""
+    """The value that a token's `aud` claim must contain, which identifies this cluster at the
+    provider. Required if `issuer` is set.
+    """
+
+    name_claim: str = "sub"
+    """The claim that identifies the caller, whose name becomes `oidc:` followed by the claim's
+    value. Choose a claim that users can't edit.
+    """
+
+    scope_claims: tuple[str, ...] = ("scope", "scp")
+    """The claims whose values become the caller's scopes, except for values that start with
+    `microos:`. Use dots for nested claims, as in `realm_access.roles`.
+    """
+
+    grants: tuple[str, ...] = ()
+    """Additional scopes for tokens with certain claims, each in the form `SCOPE if CLAIM=VALUE`,
+    such as `microos:admin if groups=ops`. Only a grant can confer a `microos:` scope.
+    """
+
+    metadata_claims: tuple[str, ...] = ()
+    """The claims to copy into `Identity.metadata`, such as `email`."""
+
+    console_client_id: str = ""
+    """The ID of a public client at the provider, through which users log in to the web console. If
+    empty, the console doesn't offer this login.
+    """
+
+    console_parameters: tuple[str, ...] = ()
+    """Additional NAME=VALUE parameters for the console's authorization request, such as `scope`,
+    `audience` or `resource`. The default scope is `openid`.
+    """
+
+
 class RingSettings(Section, frozen=True, kw_only=True):
     """How the key-value store's keys are distributed across nodes.
 
@@ -655,6 +707,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Durable events."""
     auth: AuthSettings = AuthSettings()
     """Authentication."""
+    oidc: OidcSettings = OidcSettings()
+    """An external identity provider."""
     rpc: RpcSettings = RpcSettings()
     """Remote procedure calls."""
     shutdown: ShutdownSettings = ShutdownSettings()
@@ -934,7 +988,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
                 path = name.removeprefix("config.").replace("__", ".")
                 assignments.append(f"{path}={value}")
                 continue
-            if name in ("seeds", "config.files"):
+            if get_origin(_FIELD_TYPES.get(name)) is tuple:
                 value = tuple(seed for part in value.split(",") if (seed := part.strip()))
             elif name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
                 value = value or None
@@ -1033,6 +1087,8 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield from _validate_secret(settings.secret)
     if settings.event.backend:
         yield from _validate_backend(settings.event.backend)
+    if settings.oidc != OidcSettings():
+        yield from _validate_oidc(settings.oidc, settings.auth.issuer)
     for seed, count in Counter(settings.seeds).items():
         if count > 1:
             yield f"seeds: duplicate address {seed!r} (listed {count} times)"
@@ -1069,6 +1125,42 @@ def _validate_backend(url: str) -> Iterator[str]:
         yield "event.backend: expected a URL such as redis://HOST:PORT/0, got an invalid port"
     if find_spec("redis") is None:
         yield missing_extra("event.backend: Redis", "redis")
+
+
+def _validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
+    # Imported lazily, because only nodes with an external provider need them.
+    from importlib.util import find_spec
+
+    from microos._base.extras import missing_extra
+    from microos._security.grants import parse_grant
+
+    if not is_secure_url(oidc.issuer) or "?" in oidc.issuer:
+        yield (
+            "oidc.issuer: expected an HTTPS URL without credentials or a query, such as "
+            "https://login.example.com; HTTP is allowed only on the loopback interface"
+        )
+    elif oidc.issuer == own_issuer:
+        yield "oidc.issuer: expected the external provider's URL, but got that of auth.issuer"
+    if not oidc.audience:
+        yield (
+            "oidc.audience: required, because the provider's tokens for other applications would "
+            "otherwise be valid here; set it to this cluster's identifier at the provider"
+        )
+    elif oidc.audience == oidc.console_client_id:
+        yield (
+            "oidc.console_client_id: must differ from oidc.audience, or the console's ID tokens "
+            "could pass for access tokens; register a separate client for the console"
+        )
+    for grant in oidc.grants:
+        try:
+            parse_grant(grant)
+        except ValueError as error:
+            yield f"oidc.grants: {error}"
+    for parameter in oidc.console_parameters:
+        if "=" not in parameter:
+            yield f"oidc.console_parameters: expected NAME=VALUE, got {parameter!r}"
+    if find_spec("joserfc") is None:
+        yield missing_extra("oidc.issuer: OpenID Connect", "auth")
 
 
 def _validate_bind(settings: Settings) -> Iterator[str]:

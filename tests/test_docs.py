@@ -223,6 +223,7 @@ SEARCH_TERMS = {
     "pub/sub": "packages/event.md",
     "consumer": "packages/event.md",
     "lag": "packages/event.md",
+    "openid connect": "packages/auth.md",
     "canary": "packages/router.md",
     "service discovery": "packages/discovery.md",
     "distributed lock": "packages/sync.md",

@@ -389,6 +389,14 @@ DENIAL_KINDS_MAX = 1000
 TOKEN_BYTES = 8 * KIB
 """The maximum size of an access token attached to a call."""
 
+OIDC_DOCUMENT_BYTES = 512 * KIB
+"""The maximum size of an external provider's discovery document, and of its JWK set."""
+
+OIDC_KEYS_MAX = 100
+
+OIDC_NAME_LENGTH = 255
+"""The maximum length of an external subject's name, as in OpenID Connect Core, §2."""
+
 # The ring.
 RING_SLOTS = 1024
 """The number of slots in the ring, which is fixed for the life of a cluster.

@@ -11,6 +11,7 @@ in a signed 64-bit column.
 """
 
 import ipaddress
+import re
 from collections.abc import MutableSequence, Sequence
 from typing import Any, NewType, Protocol, TypeVar
 
@@ -162,3 +163,9 @@ def is_loopback(address: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def is_secure_url(url: str) -> bool:
+    """Return whether a URL uses HTTPS, or HTTP on loopback, and has no credentials or fragment."""
+    match = re.fullmatch(r'(https?)://([\w.-]+|\[[\w:.]+\])(:\d+)?([/?][!"$-~]*)?', url, re.ASCII)
+    return match is not None and (match[1] == "https" or is_loopback(f"{match[2]}:80"))

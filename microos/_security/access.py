@@ -91,6 +91,9 @@ PLATFORM_SCOPES = (
 )
 """The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
 
+EXTERNAL_PREFIX = "oidc:"
+"""The prefix of names that an external provider vouches for. No account name has a colon."""
+
 POLICY_LOAD_TIMEOUT = 5.0
 """Seconds that a call or admin operation waits for a new node to load the policy."""
 
@@ -117,7 +120,7 @@ class Identity(msgspec.Struct, frozen=True):
     """
 
     name: str
-    """The account name."""
+    """The account name, or `oidc:SUBJECT` for a user or client of the external provider."""
     scopes: frozenset[str]
     """The scopes that the token grants."""
     client: str = ""

@@ -31,7 +31,7 @@ from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
 from microos.auth._messages import RevokeAccess
 from microos.auth._policy import AccessPolicy
-from microos.errors import UnauthorizedError
+from microos.errors import RejectedError, UnauthorizedError
 
 
 class Auth(Handle):
@@ -125,6 +125,8 @@ class Auth(Handle):
             UnauthorizedError: If the token is invalid (`unauthenticated`). The message says why,
                 and `facts["problem"]` is `forged`, `foreign`, `expired`, `premature`, `revoked` or
                 `misdirected`. The rejection is recorded in the audit log.
+            UnavailableError: If the token comes from the external provider (`oidc.issuer`), and the
+                key that signed it can't be downloaded (`provider`).
         """
         return await self._issuer.verify(token)
 
@@ -144,7 +146,14 @@ class Auth(Handle):
 
         Raises:
             UnauthorizedError: If the token belongs to another client (`unauthorized_client`).
+            RejectedError: If the token comes from the external provider (`oidc.issuer`).
         """
+        if (provider := self._issuer.provider) and provider.is_issuer_of(token):
+            raise RejectedError(
+                f"the token was issued by {provider.settings.issuer}, so the cluster cannot revoke "
+                "it; end the session at the provider, and the token will stop working when it "
+                "expires"
+            )
         id = login_of(token)
         if id is None:
             try:

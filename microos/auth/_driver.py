@@ -55,6 +55,8 @@ class AuthDriver(Handle):
         self.secrets = SecretChecker(kernel, self.log)
         self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
         access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
+        if kernel.settings.oidc.issuer:
+            self._trust_provider()
         access.learn = self._sync_policy
         # Authorization rules can't be enforced without a cluster secret.
         is_encrypted = kernel.keyring is not None or kernel.local.is_untrusted
@@ -65,6 +67,15 @@ class AuthDriver(Handle):
         if kernel.keyring is not None:
             kernel.keyring.on_change.append(lambda: self._on_event(None))
         kernel.tasks.on_start(self._run)
+
+    def _trust_provider(self) -> None:
+        """Accept the external provider's tokens as well as the cluster's own."""
+        from microos.auth._oidc import ExternalProvider  # Only this setting needs it.
+
+        kernel, local = self._kernel, self._access.known
+        provider = ExternalProvider(kernel, self.rejections, lambda: self._on_event(None))
+        self.issuer.provider = provider
+        self._access.known = lambda token: provider.cached_identity(token) or local(token)
 
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
@@ -97,7 +108,10 @@ class AuthDriver(Handle):
         self.own_token.revalidate()
         for end, token in tuple(self._access.streams.items()):
             try:
-                self.issuer.tokens.verify(token)
+                if (provider := self.issuer.provider) and provider.is_issuer_of(token):
+                    provider.verify_offline(token)
+                else:
+                    self.issuer.tokens.verify(token)
             except UnauthorizedError:
                 end()
 

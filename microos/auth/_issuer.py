@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from math import inf
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -30,6 +31,9 @@ from microos.errors import (
 )
 from microos.raft.diagnostics import LeaderChanged
 from microos.settings import AuthSettings
+
+if TYPE_CHECKING:
+    from microos.auth._oidc import ExternalProvider
 
 KEY_ROTATION_INTERVAL = 30 * 24 * 3600.0
 """The age in seconds at which a signing key is replaced."""
@@ -83,6 +87,8 @@ class TokenIssuer:
         log.machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
+        self.provider: ExternalProvider | None = None
+        """Verifies the tokens of the external provider, if one is configured."""
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
         self._had_leader = -inf
@@ -225,6 +231,8 @@ class TokenIssuer:
     async def verify(self, token: str) -> Identity:
         """Verify a token as `Auth.verify` does, and audit its rejection."""
         try:
+            if self.provider is not None and self.provider.is_issuer_of(token):
+                return await self.provider.verify(token)
             return await self._check(self.tokens.verify, token)
         except UnauthorizedError as error:
             self.rejections.record("reject token", str(error.facts.get("problem", "")), str(error))

@@ -145,8 +145,15 @@ def create_app(node: Any = None) -> Starlette:
 
     console = Console()
 
-    def page(function: Callable[..., RawResponse], request: Request) -> Response:
-        return _response(function(**request.path_params))
+    def page(request: Request) -> Response:
+        try:
+            provider = _handle_of_node(get_node())._auth.issuer.provider
+        except (MicroosError, RuntimeError):  # The page reports this with its first API request.
+            provider = None
+        return _response(console.page(provider))
+
+    def file(request: Request) -> Response:
+        return _response(console.file(**request.path_params))
 
     return Starlette(
         routes=[
@@ -157,15 +164,20 @@ def create_app(node: Any = None) -> Starlette:
                 "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)
             ),
             *OAuthApp(get_node).routes(),
-            Route("/", partial(page, console.page)),
+            Route("/", page),
             Route(
                 "/console/{digest}/{name:path}",
-                partial(page, console.file),
+                file,
                 middleware=[Middleware(GZipMiddleware)],
             ),
         ],
         exception_handlers={HTTPException: _handle_routing_error},
     )
+
+
+def _handle_of_node(proxy: Any) -> Node:
+    node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
+    return node
 
 
 def _handle_routing_error(request: Request, error: Exception) -> Response:
@@ -310,9 +322,7 @@ def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
     exposed = bindings()
 
     def find_node() -> Node:
-        proxy = get_node()
-        node: Node = handle_of(proxy._opened() if hasattr(proxy, "_opened") else proxy)
-        return node
+        return _handle_of_node(get_node())
 
     def index(request: Request) -> RawResponse:
         if request.scope[TOKEN_SCOPE_KEY]:

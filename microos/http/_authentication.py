@@ -20,13 +20,14 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import nullcontext
 from contextvars import Context, copy_context
+from http import HTTPStatus
 from typing import Any
 
 import msgspec
 
 from microos import blocking
 from microos._security.access import Identity, _acting, acting_as
-from microos.errors import UnauthorizedError
+from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.trace._web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
 
 CHALLENGES = {
@@ -53,6 +54,7 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
     Raises:
         UnauthorizedError: With the reason `no_token`, `unauthenticated` (the token is invalid) or
             `forbidden`.
+        UnavailableError: If the external provider's keys can't be downloaded.
     """
     kind, _, token = authorization.partition(" ")
     if kind.lower() != "bearer":
@@ -71,9 +73,10 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
     return identity  # type: ignore[no-any-return]
 
 
-def challenge(error: UnauthorizedError, scope: str | None = None) -> tuple[int, str]:
+def challenge(error: MicroosError, scope: str | None = None) -> tuple[int, str]:
     """Return the status code and `WWW-Authenticate` header for a denied request."""
-    status, code = CHALLENGES[error.reason]
+    # A 401 for a token that merely couldn't be verified would make the client discard it.
+    status, code = (503, "") if isinstance(error, UnavailableError) else CHALLENGES[error.reason]
     values = {
         "error": code,
         "error_description": sanitize_description(str(error)),
@@ -125,7 +128,7 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     def checked(sent: Any = bearer) -> Any:  # FastAPI runs this in its thread pool.
         try:
             return authenticate_bearer(f"Bearer {sent.credentials}" if sent else "", scope)
-        except UnauthorizedError as error:
+        except (UnauthorizedError, UnavailableError) as error:
             status, value = challenge(error, scope)
             raise HTTPException(status, str(error), {"WWW-Authenticate": value}) from error
 
@@ -202,7 +205,7 @@ class AsgiAuthMiddleware:
         header = b",".join(sent).decode("latin-1")
         try:
             identity = await asyncio.to_thread(authenticate_bearer, header, self._scope, self._node)
-        except UnauthorizedError as error:
+        except (UnauthorizedError, UnavailableError) as error:
             status, value = challenge(error, self._scope)
             headers = [(b"content-type", JSON), (b"www-authenticate", value.encode())]
             if scope["type"] == "websocket":
@@ -244,11 +247,10 @@ class WsgiAuthMiddleware:
         try:
             header = environment.get("HTTP_AUTHORIZATION", "")
             identity = authenticate_bearer(header, self._scope, self._node)
-        except UnauthorizedError as error:
+        except (UnauthorizedError, UnavailableError) as error:
             status, value = challenge(error, self._scope)
-            reason = "Unauthorized" if status == 401 else "Forbidden"
             headers = [("WWW-Authenticate", value), ("Content-Type", JSON.decode())]
-            start_response(f"{status} {reason}", headers)
+            start_response(f"{status} {HTTPStatus(status).phrase}", headers)
             return [_body(error)]
         # Run the request in a copied context, so that its identity doesn't leak into later requests
         # on the same thread.
@@ -287,5 +289,5 @@ class _WsgiResponseBody:
             self._acting._end()
 
 
-def _body(error: UnauthorizedError) -> bytes:
+def _body(error: MicroosError) -> bytes:
     return msgspec.json.encode({"error": str(error)})

@@ -16,10 +16,18 @@ import re
 from base64 import b64encode
 from functools import cached_property
 from hashlib import sha256
+from html import escape
 from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+import msgspec
 
 from microos._base.hashing import xxh3
 from microos.http._responses import RawResponse
+
+if TYPE_CHECKING:
+    from microos.auth._oidc import ExternalProvider
 
 FOLDER = Path(__file__).with_name("_console")
 
@@ -32,13 +40,14 @@ TYPES = {
 
 POLICY = (
     "default-src 'none'; script-src 'self' 'sha256-{import_map}'; style-src 'self'; "
-    "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
-    "frame-ancestors 'none'"
+    "img-src 'self' data:; connect-src 'self'{provider}; base-uri 'none'; "
+    "form-action 'none'; frame-ancestors 'none'"
 )
 """The console's Content-Security-Policy header.
 
 The policy prevents stored values from being executed as scripts, and prevents other websites from
-framing the console. The import map has to be inline, so the policy allows it by hash.
+framing the console. The import map has to be inline, so the policy allows it by hash. The only
+other origin that the page may contact is that of the external provider's token endpoint.
 """
 
 
@@ -59,19 +68,44 @@ class Console:
         return self._files["index.html"].replace(b"FILES", f"console/{self._digest}".encode())
 
     @cached_property
-    def _headers(self) -> dict[str, str]:
+    def _import_map_hash(self) -> str:
         [import_map] = re.findall(rb'(?s)<script type="importmap">(.*?)</script>', self._page)
-        import_map_hash = b64encode(sha256(import_map).digest()).decode()
+        return b64encode(sha256(import_map).digest()).decode()
+
+    @cached_property
+    def _headers(self) -> dict[str, str]:
         return {
-            "Content-Security-Policy": POLICY.format(import_map=import_map_hash),
+            "Content-Security-Policy": POLICY.format(import_map=self._import_map_hash, provider=""),
             "Cross-Origin-Resource-Policy": "same-origin",
             "Referrer-Policy": "no-referrer",
             "X-Content-Type-Options": "nosniff",
         }
 
-    def page(self) -> RawResponse:
-        """Return the HTML page."""
-        return self._respond("index.html", self._page, "no-cache")
+    def page(self, provider: ExternalProvider | None = None) -> RawResponse:
+        """Return the HTML page, which offers a login through `provider` if one is configured."""
+        response = self._respond("index.html", self._page, "no-cache")
+        if provider is None or not provider.settings.console_client_id:
+            return response
+        settings, metadata = provider.settings, provider.metadata
+        login = {
+            "issuer": settings.issuer,
+            "client": settings.console_client_id,
+            "parameters": {"scope": "openid"}
+            | dict(each.split("=", 1) for each in settings.console_parameters),
+        }
+        if metadata is not None and metadata.token_endpoint:
+            login |= {
+                "authorize": metadata.authorization_endpoint,
+                "token": metadata.token_endpoint,
+            }
+            # Discovery has checked the host name, so it can't inject a directive.
+            endpoint = urlsplit(metadata.token_endpoint)
+            response.headers["Content-Security-Policy"] = POLICY.format(
+                import_map=self._import_map_hash, provider=f" {endpoint.scheme}://{endpoint.netloc}"
+            )
+        tag = f'<meta name="provider" content="{escape(msgspec.json.encode(login).decode())}">'
+        response.body = response.body.replace(b"</head>", f"{tag}\n</head>".encode())
+        return response
 
     def file(self, digest: str, name: str) -> RawResponse:
         """Return a static file, or 404 if it belongs to another version of the console."""

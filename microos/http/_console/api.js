@@ -15,8 +15,8 @@ export class ApiError extends Error {
 
 // --- Logins
 
-// The login is { token, refresh? } and lasts until the tab is closed. The token is sent in a header
-// rather than a cookie, so that other websites cannot make requests with it.
+// The login is { token, refresh?, server? } and lasts until the tab is closed. The token is sent in
+// a header rather than a cookie, so that other websites cannot make requests with it.
 let login = JSON.parse(sessionStorage.getItem(LOGIN_KEY));
 
 export const hasLogin = () => !!login;
@@ -26,9 +26,21 @@ export function setLogin(next) {
   else sessionStorage.removeItem(LOGIN_KEY);
 }
 
-// The OAuth client is the account "console", which must list this URL as a redirect URI.
+// The authorization servers. In the cluster, the OAuth client is the account "console". The node
+// describes the external provider in the page, and adds its endpoints once it has discovered them.
+export const servers = {
+  cluster: { client: "console", authorize: "oauth/authorize", token: "oauth/token" },
+  provider: JSON.parse(document.querySelector("meta[name=provider]")?.content ?? "null"),
+};
+
+function endpoint(server, name) {
+  const url = servers[server]?.[name];
+  if (!url) throw new Error("This node cannot reach the identity provider. Reload to try again.");
+  return new URL(url, location.href);
+}
+
+// The OAuth client must list this URL as a redirect URI.
 const redirectUri = () => location.origin + location.pathname;
-const CLIENT = "console";
 const PENDING_KEY = "microos.pending";
 const LOGOUT_REASON_KEY = "microos.rejected"; // Carries the reason for a logout across the reload.
 const encode = (bytes) =>
@@ -37,35 +49,45 @@ const encode = (bytes) =>
     .replaceAll("/", "_")
     .replaceAll("=", "");
 
-// Opens the cluster's login page (OAuth 2 with PKCE), which redirects back here with a code.
-export async function openLoginPage() {
+// Opens a server's login page (OAuth 2 with PKCE), which redirects back here with a code.
+export async function openLoginPage(server) {
+  const url = endpoint(server, "authorize");
   const [verifier, state] = [0, 1].map(() => encode(crypto.getRandomValues(new Uint8Array(32))));
   const challenge = encode(
     await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier)),
   );
-  sessionStorage.setItem(PENDING_KEY, JSON.stringify({ verifier, state, hash: location.hash }));
-  location.assign(
-    "oauth/authorize?" +
-      new URLSearchParams({
-        response_type: "code",
-        client_id: CLIENT,
-        redirect_uri: redirectUri(),
-        state,
-        code_challenge: challenge,
-        code_challenge_method: "S256",
-      }),
-  );
+  const pending = { server, verifier, state, hash: location.hash };
+  sessionStorage.setItem(PENDING_KEY, JSON.stringify(pending));
+  const parameters = {
+    ...servers[server].parameters,
+    response_type: "code",
+    client_id: servers[server].client,
+    redirect_uri: redirectUri(),
+    state,
+    code_challenge: challenge,
+    code_challenge_method: "S256",
+  };
+  for (const [name, value] of Object.entries(parameters)) url.searchParams.set(name, value);
+  location.assign(url);
 }
 
-async function requestToken(fields) {
-  const response = await fetch("oauth/token", {
+async function requestToken(server, fields) {
+  const url = endpoint(server, "token");
+  const { client, parameters: { resource } = {} } = servers[server];
+  const response = await fetch(url, {
     method: "POST",
     credentials: "omit",
-    body: new URLSearchParams({ client_id: CLIENT, ...fields }),
+    body: new URLSearchParams({ client_id: client, ...(resource && { resource }), ...fields }),
+  }).catch(() => {
+    throw new Error(`${url.host} is unreachable, or does not allow requests from this origin.`);
   });
   const tokens = await response.json();
-  if (!response.ok) throw new Error(tokens.error_description);
-  setLogin({ token: tokens.access_token, refresh: tokens.refresh_token });
+  if (!response.ok) throw new Error(tokens.error_description || tokens.error);
+  if (tokens.access_token.split(".").length !== 3)
+    throw new Error("The provider's access token is not a JWT. Check oidc.console_parameters.");
+  // A provider that doesn't rotate refresh tokens may omit them from later responses.
+  const refresh = tokens.refresh_token ?? fields.refresh_token;
+  setLogin({ token: tokens.access_token, refresh, server });
 }
 
 // Consumes the token or authorization code in the URL. Returns the login error, or "" if none.
@@ -82,8 +104,12 @@ export async function finishLogin() {
     if (query.get("state") !== pending?.state)
       return "This login was started in another tab. Please log in again.";
     if (!query.has("code")) return query.get("error_description") || "The login was cancelled.";
+    // Never send one server's code to the other (RFC 9207). The cluster always identifies itself.
+    const issuer = servers[pending.server]?.issuer;
+    if (issuer && query.has("iss") && query.get("iss") !== issuer)
+      return "The response came from a different provider. Please log in again.";
     try {
-      await requestToken({
+      await requestToken(pending.server, {
         grant_type: "authorization_code",
         code: query.get("code"),
         redirect_uri: redirectUri(),
@@ -102,7 +128,7 @@ export async function finishLogin() {
 
 let renewal = null; // The token refresh in progress, which concurrent requests share.
 
-async function open(method, path, body, signal) {
+async function open(method, path, body, signal, isRetry = false) {
   const sent = login;
   const headers = { authorization: `Bearer ${sent?.token}`, "x-microos-console": "1" };
   if (body !== undefined) headers["content-type"] = "application/json";
@@ -121,18 +147,21 @@ async function open(method, path, body, signal) {
   }
   if (response.ok) return response;
   if (response.status === 401) {
-    if (sent?.refresh && sent === login) {
-      renewal ||= requestToken({ grant_type: "refresh_token", refresh_token: sent.refresh })
+    // Refresh only once, because a misconfigured provider keeps issuing tokens that are rejected.
+    if (sent?.refresh && sent === login && !isRetry) {
+      const grant = { grant_type: "refresh_token", refresh_token: sent.refresh };
+      renewal ||= requestToken(sent.server, grant)
         .catch(() => setLogin(null))
         .finally(() => {
           renewal = null;
         });
       await renewal;
     }
-    if (login && login !== sent) return open(method, path, body, signal);
+    if (login && login !== sent) return open(method, path, body, signal, true);
+    const failure = sent?.server === "provider" && (await response.json().catch(() => null));
+    const reason = failure?.error?.message ?? "Your token or session is invalid or has expired.";
     setLogin(null);
-    if (sent)
-      sessionStorage.setItem(LOGOUT_REASON_KEY, "Your token or session is invalid or has expired.");
+    if (sent) sessionStorage.setItem(LOGOUT_REASON_KEY, reason);
     location.reload(); // This also ends the subscriptions, which would otherwise retry forever.
   }
   throw new ApiError(response.status, await response.json().catch(() => null));

@@ -1,4 +1,4 @@
-// The login form, which accepts a token or redirects to the cluster's OAuth login page.
+// The login form, which accepts a token or redirects to an OAuth login page.
 import { useState } from "preact/hooks";
 import * as api from "./api.js";
 import { html } from "./html.js";
@@ -11,7 +11,8 @@ export function Login({ initialError }) {
     api.setLogin({ token: token.trim().replace(/.*#token=/, "") });
     location.reload();
   };
-  const logIn = () => api.openLoginPage().catch(({ message }) => setError(message));
+  const logIn = (server) => () =>
+    api.openLoginPage(server).catch(({ message }) => setError(message));
   return html`
     <main class="login" id="main">
       <form class="stack" onSubmit=${onSubmit}>
@@ -20,6 +21,15 @@ export function Login({ initialError }) {
           error &&
           html`
             <div class="note error" role="alert">${error}</div>
+          `
+        }
+        ${
+          isSecureContext &&
+          api.servers.provider &&
+          html`
+            <button type="button" class="btn primary" onClick=${logIn("provider")}>
+              Log in with single sign-on
+            </button>
           `
         }
         <p class="soft">Run this command to get a console URL that includes the token:</p>
@@ -40,7 +50,9 @@ export function Login({ initialError }) {
           ${
             isSecureContext &&
             html`
-              <button type="button" class="btn" onClick=${logIn}>Log in with an account</button>
+              <button type="button" class="btn" onClick=${logIn("cluster")}>
+                Log in with an account
+              </button>
             `
           }
         </div>

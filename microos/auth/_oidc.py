@@ -1,0 +1,230 @@
+"""Verifies the access tokens of an external OpenID Connect provider (`oidc.issuer`).
+
+    background task ─▶ discovery ─▶ cached keys ─┐
+    token ───────────────────────────────────────┴─▶ signature ─▶ `ClaimMapper` ─▶ identity
+
+Every node and client downloads the provider's keys itself and verifies tokens locally, so the
+provider isn't involved in a request unless the token names a key that the node hasn't seen.
+
+Invariants:
+- Anyone can send a token with an unknown key ID, so such tokens cause at most one download per
+  `COOLDOWN`, and they don't wait for a provider that is known to be down.
+- Cached keys outlast an outage, for up to `STALE_KEYS_TTL`.
+- A key that the provider has withdrawn is rejected after the next download, even for cached tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import DECODE_ERRORS
+from microos._cluster.kernel import Kernel
+from microos._security.access import LEEWAY, Identity
+from microos.auth import _oidc_discovery as discovery
+from microos.auth._oidc_claims import ClaimMapper
+from microos.auth._rejections import RejectionAuditor
+from microos.auth._tokens import claims_of, invalid_token, jose
+from microos.errors import UnauthorizedError, UnavailableError
+
+ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+"""Only asymmetric algorithms, because an attacker could use a public key as an HMAC secret."""
+
+REFRESH_INTERVAL = 300.0
+"""Seconds between routine downloads of the keys."""
+
+COOLDOWN = 5.0
+"""Seconds until the next download, after one that failed or that a token asked for."""
+
+STALE_KEYS_TTL = 24 * 3600.0
+"""Seconds for which cached keys remain in use while the provider is unreachable."""
+
+
+class ProviderUnreachable(msgspec.Struct, frozen=True):
+    """The provider's keys couldn't be downloaded. The node will retry."""
+
+    _logged_as = ("warning", "provider_unreachable")
+
+    issuer: str
+    reason: str
+    cached_keys: int
+
+
+class ProviderKeysLoaded(msgspec.Struct, frozen=True):
+    """The provider's keys have changed, or the provider is reachable again."""
+
+    _logged_as = ("info", "provider_keys")
+
+    issuer: str
+    key_ids: list[str]
+
+
+class UnknownProviderKeyError(UnauthorizedError):
+    """None of the provider's cached keys has the token's key ID."""
+
+
+class ExternalProvider:
+    """One node's cache of the provider's keys, and of the tokens that it has verified with them.
+
+    Args:
+        on_keys_changed: Called after the keys have changed, to reauthorize open streams.
+    """
+
+    def __init__(
+        self, kernel: Kernel, rejections: RejectionAuditor, on_keys_changed: Callable[[], None]
+    ) -> None:
+        self.settings = kernel.settings.oidc
+        self.metadata: discovery.ProviderMetadata | None = None
+        """The last discovery document. Any thread may read it."""
+        self._telemetry = kernel.telemetry
+        self._rejections = rejections
+        self._clock = kernel.runtime.clock
+        self._on_keys_changed = on_keys_changed
+        self._mapper = ClaimMapper(self.settings)
+        self._keys: tuple[Any, ...] = ()
+        self._known: dict[str, Identity] = {}
+        """The identities of the verified tokens, oldest first."""
+        self._downloaded_at = -inf
+        self._failure = ""
+        """Why the last download failed, or an empty string if it succeeded."""
+        self._threads = trio.CapacityLimiter(4)
+        self._is_wanted = trio.Event()
+        """Set when a token needs a key that isn't cached."""
+        self._has_tried = trio.Event()
+        """Set after a download, and for as long as tokens must not wait for another one."""
+        kernel.tasks.on_start(self._run)
+
+    def is_issuer_of(self, token: str) -> bool:
+        """Return whether a token claims to come from this provider, without verifying it."""
+        if token in self._known:
+            return True
+        try:
+            return claims_of(token)["iss"] == self.settings.issuer  # type: ignore[no-any-return]
+        except (LookupError, TypeError, ValueError, *DECODE_ERRORS):
+            return False
+
+    def cached_identity(self, token: str) -> Identity | None:
+        """Return a token's cached identity, if it is still valid. Any thread may call this."""
+        identity = self._known.get(token)
+        if identity is not None and identity.expires + LEEWAY > self._clock.wall():
+            return identity
+        return None
+
+    async def verify(self, token: str) -> Identity:
+        """Verify a token, downloading the keys first if necessary.
+
+        Raises:
+            UnauthorizedError: If the token is invalid; the message says why.
+            UnavailableError: If the token's key isn't cached and the provider is unreachable.
+        """
+        try:
+            return self.verify_offline(token)
+        except UnknownProviderKeyError:
+            if not self._has_tried.is_set():
+                self._is_wanted.set()
+                await self._has_tried.wait()
+        if self._failure:
+            self._rejections.record("fetch provider keys", self.settings.issuer, self._failure)
+            # The cause may reveal internal host names, and the caller is unauthenticated.
+            raise UnavailableError(
+                f"cannot verify the token, because the keys of the identity provider "
+                f"{self.settings.issuer} are unavailable; try again later (the node logs the cause "
+                "as `auth.provider_unreachable`)",
+                reason="provider",
+            )
+        return self.verify_offline(token)
+
+    def verify_offline(self, token: str) -> Identity:
+        """Verify a token with the cached keys, or raise `UnauthorizedError`."""
+        identity = self.cached_identity(token)
+        if identity is None:
+            signed = self._verify_signature(token)
+            identity = self._mapper.identity(
+                signed.header, signed.claims, token, self._clock.wall()
+            )
+            if len(self._known) >= limits.DECISIONS_MAX:
+                del self._known[next(iter(self._known))]
+            self._known[token] = identity
+        return identity
+
+    def _verify_signature(self, token: str) -> Any:
+        if len(token) > limits.TOKEN_BYTES:
+            raise invalid_token(
+                "forged",
+                f"it exceeds the maximum size of {limits.TOKEN_BYTES} bytes; configure the "
+                "provider to include fewer groups or roles",
+            )
+        joserfc = jose()
+        # Providers add header parameters of their own, which RFC 7515 tells verifiers to ignore.
+        registry = joserfc.jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+        registry.max_header_length = limits.TOKEN_BYTES
+        try:
+            return joserfc.jwt.decode(token, self._key, registry=registry)
+        except UnauthorizedError:
+            raise
+        except joserfc.errors.UnsupportedAlgorithmError as error:
+            reason = "its algorithm is not allowed; the provider must sign with RSA or ECDSA"
+            raise invalid_token("forged", reason) from error
+        except (joserfc.errors.JoseError, TypeError, ValueError, RecursionError) as error:
+            raise invalid_token(
+                "forged", f"it was not signed by {self.settings.issuer}, or has been tampered with"
+            ) from error
+
+    def _key(self, unverified: Any) -> Any:
+        """Look up the signing key by `kid`. Keys and URLs in the header are never used."""
+        header = unverified.headers()
+        kind = "EC" if str(header["alg"]).startswith("ES") else "RSA"
+        for key in self._keys:
+            # A provider that has only one key may omit its ID (OpenID Connect Core, §10.1).
+            if key.key_type == kind and header.get("kid", key.kid) == key.kid:
+                return key
+        raise invalid_token(
+            "forged",
+            f"{self.settings.issuer} doesn't publish the key that signed it; request a new token",
+            UnknownProviderKeyError,
+        )
+
+    async def _run(self) -> None:
+        """Keep the keys up to date until the node stops."""
+        clock = self._clock
+        while True:
+            await self._download()
+            self._has_tried.set()
+            if self._failure or self._is_wanted.is_set():
+                await clock.sleep_until(clock.now() + COOLDOWN)
+            if not self._failure:
+                self._has_tried, self._is_wanted = trio.Event(), trio.Event()
+                with clock.timeout_at(self._downloaded_at + REFRESH_INTERVAL):
+                    await self._is_wanted.wait()
+
+    async def _download(self) -> None:
+        issuer, previous_failure = self.settings.issuer, self._failure
+        try:
+            found = await discovery.discover(issuer, self._threads)
+        except discovery.DiscoveryError as error:
+            self._failure = str(error)
+            is_too_stale = self._clock.now() > self._downloaded_at + STALE_KEYS_TTL
+            if (is_too_stale and self._replace_keys(())) or self._failure != previous_failure:
+                event = ProviderUnreachable(issuer, self._failure, len(self._keys))
+                self._telemetry.emit("auth", event)
+                self._rejections.record("fetch provider keys", issuer, self._failure)
+        else:
+            self.metadata, self._failure = found.metadata, ""
+            self._downloaded_at = self._clock.now()
+            if self._replace_keys(found.keys) or previous_failure:
+                key_ids = [key.kid or "" for key in found.keys]
+                self._telemetry.emit("auth", ProviderKeysLoaded(issuer, key_ids))
+
+    def _replace_keys(self, keys: tuple[Any, ...]) -> bool:
+        """Switch to a new set of keys, and return whether it differs from the previous one."""
+        if [key.as_dict() for key in keys] == [key.as_dict() for key in self._keys]:
+            return False
+        self._keys = keys
+        self._known.clear()
+        self._on_keys_changed()
+        return True
