@@ -30,6 +30,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
 from microos.auth import _machine as accounts
+from microos.auth._rejections import RejectionAuditor
 from microos.config import _machine as config
 from microos.errors import (
     LimitError,
@@ -148,7 +149,13 @@ async def backup(
 
 
 async def restore(
-    node: Kernel, events: EventLog, data: bytes, *, allow_unauthenticated: bool, timeout: float
+    node: Kernel,
+    events: EventLog,
+    rejections: RejectionAuditor,
+    data: bytes,
+    *,
+    allow_unauthenticated: bool,
+    timeout: float,
 ) -> None:
     """Replace the cluster's data with that of a backup, in a new epoch. See `Node.restore`."""
     try:
@@ -166,6 +173,7 @@ async def restore(
         reason = (
             "the file is corrupt; use a different backup" if error.reason == "damaged" else error
         )
+        rejections.record("reject backup", "restore", str(reason).partition(";")[0])
         raise RejectedError(
             f"the backup cannot be restored; nothing was changed: {reason}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",

@@ -751,6 +751,7 @@ class Node(Handle):
         await restore(
             self._kernel,
             self._event_log(),
+            self._auth.issuer.rejections,
             data,
             allow_unauthenticated=allow_unauthenticated,
             timeout=timeout,

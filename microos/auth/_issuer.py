@@ -1,7 +1,7 @@
 """Issues and verifies access tokens.
 
 Any node can issue and verify tokens without contacting other nodes. A write to the Raft log is
-needed only to rotate the signing key, which happens every 30 days.
+needed only to rotate the signing key, which happens every 30 days and after each revocation.
 """
 
 from __future__ import annotations
@@ -201,23 +201,30 @@ class TokenIssuer:
         return True
 
     async def _signing_key(self) -> SigningKey:
-        """Return the current signing key, first rotating it if it is missing or too old."""
-        keys = self._log.machine.keys
-        newest = next(reversed(keys.values()), None)
-        if newest is None or newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
-            try:
+        """Return the current signing key, first rotating it if it is untrusted or too old."""
+        newest = self._trusted_current_key()
+        if newest and newest.created / 1000 + KEY_ROTATION_INTERVAL < self._clock.wall():
+            with suppress(UnavailableError):
                 await self.rotate(KEY_TIMEOUT)
-            except UnavailableError:
-                if newest is None:
-                    raise
-        return next(reversed(self._log.machine.keys.values()))
+        # A revocation may invalidate the new key while it is being committed.
+        deadline = self._clock.now() + KEY_TIMEOUT
+        while (newest := self._trusted_current_key()) is None:
+            await self.rotate(max(0.0, deadline - self._clock.now()))
+        return newest
+
+    def _trusted_current_key(self) -> SigningKey | None:
+        newest = next(reversed(self._log.machine.keys.values()), None)
+        return newest if newest is not None and self._is_trusted(newest) else None
 
     async def rotate(self, timeout: float, *, invalidate: bool = False) -> None:
         """Create a new signing key and make it the current one. See `Auth.rotate`."""
-        newest = next(reversed(self._log.machine.keys), "")
+        keys = self._log.machine.keys
+        newest = next(reversed(keys), "")
+        untrusted = tuple(id for id, key in keys.items() if not self._is_trusted(key))
         audit_context = self._log.audit_context()
         key = tokens.new_key(self._kernel.runtime.entropy, self.keyring(), audit_context.time)
-        await self._log.submit(AddSigningKey(audit_context, key, newest, invalidate), timeout)
+        command = AddSigningKey(audit_context, key, newest, invalidate, untrusted)
+        await self._log.submit(command, timeout)
 
     async def _reencrypt(self) -> None:
         """Rotate the signing key if it is encrypted with an earlier cluster secret."""

@@ -270,13 +270,15 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             self.keys.clear()
         newest = next(reversed(self.keys), "")
         if newest in ("", command.after) and command.key.id not in self.keys:
+            for id in command.untrusted:
+                self.keys.pop(id, None)
             if len(self.keys) >= limits.SIGNING_KEYS_MAX:
                 raise LimitError(
                     f"the limit of {limits.SIGNING_KEYS_MAX} signing keys has been reached; the "
                     "oldest key expires within an hour",
                     reason="count",
                 )
-            if newest:
+            if newest in self.keys:
                 self.keys[newest] = msgspec.structs.replace(
                     self.keys[newest],
                     replaced=max(1, now),

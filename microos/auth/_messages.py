@@ -147,6 +147,8 @@ class AddSigningKey(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The ID of the key to replace. If that key is no longer current, the command has no effect."""
     invalidates: bool = False
     """Whether to remove all other keys immediately, regardless of `after`."""
+    untrusted: Annotated[tuple[Name, ...], msgspec.Meta(max_length=limits.SIGNING_KEYS_MAX)] = ()
+    """The IDs of keys whose cluster secret is no longer trusted. They are removed to make room."""
 
 
 class AddRule(msgspec.Struct, frozen=True, array_like=True, tag=5):

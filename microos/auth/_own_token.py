@@ -1,8 +1,8 @@
 """Keeps the service account's token (`auth.client_id`) valid, so that calls can always carry it.
 
 A background task renews the token before it expires, and replaces it immediately if it is
-invalidated by an account change. Calls that are denied in the meantime are retried once the new
-token is available.
+invalidated by an account change or a revocation. Calls that are denied in the meantime are retried
+once the new token is available.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from microos._security.access import Identity, actor, has_user
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import AuthLog
 from microos.auth._secrets import SecretChecker
+from microos.auth._tokens import UnknownKeyError
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.settings import AuthSettings
 
@@ -72,6 +73,8 @@ class ServiceToken:
                 self._is_valid.set()
                 delay = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
+                if isinstance(error, UnauthorizedError) and not self._is_valid.is_set():
+                    self._access.own = None
                 self._last_error = str(error)
                 self._kernel.telemetry.emit(
                     "auth", ServiceTokenUnavailable(self._settings.client_id, self._last_error)
@@ -96,9 +99,13 @@ class ServiceToken:
             return
         try:
             self._issuer.tokens.verify(own.token)
-        except UnauthorizedError:
-            self._access.own = None
-            self._is_valid = trio.Event()
+        except UnauthorizedError as error:
+            # If only the signing key has been revoked, the account keeps its permissions in this
+            # process during the renewal, so that reads and watches aren't denied in the meantime.
+            if not isinstance(error, UnknownKeyError):
+                self._access.own = None
+            if self._is_valid.is_set():
+                self._is_valid = trio.Event()
             self._must_renew.set()
         else:
             account = self._log.machine.accounts.get(own.name)
@@ -115,7 +122,7 @@ class ServiceToken:
             )
         with self._clock.timeout_at(self._clock.now() + timeout):
             # The token may be invalidated again before this task resumes.
-            while self._access.own is None:
+            while self._access.own is None or not self._is_valid.is_set():
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(

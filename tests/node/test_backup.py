@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos._security.keyring import format_key
+from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
 from microos.errors import RejectedError, UncertainError
 from microos.settings import Settings
@@ -111,13 +112,16 @@ def test_a_cluster_with_a_secret_only_restores_a_backup_that_it_can_authenticate
         tampered = own[:200] + bytes([own[200] ^ 1]) + own[201:]
 
         for data, is_allowed, problem in (
-            (plain, False, "is not encrypted.*--allow-unauthenticated"),
+            (plain, False, "is not encrypted"),
             (foreign, True, "a different secret"),
             (tampered, True, "has been tampered with"),
         ):
             with pytest.raises(RejectedError, match=f"nothing was changed.*{problem}") as caught:
                 await node.restore(data, allow_unauthenticated=is_allowed)
             assert caught.value.reason == "unauthenticated"
+            await cluster.sleep(INTERVAL + 1.0)
+            (record,) = node.auth.audit(limit=1)
+            assert (record.action, problem in record.details) == ("reject backup", True)
         assert (await node.config.read_latest("owner")).value == 0
 
         await node.restore(plain, allow_unauthenticated=True)

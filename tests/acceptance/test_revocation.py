@@ -1,0 +1,159 @@
+"""Acceptance tests for what a revoked machine's keys, or a retired secret, can still do."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos._base import limits
+from microos._cluster.admission.registry import RegistryChanged
+from microos._node.node import Node
+from microos._security.access import ADMIN
+from microos._security.keyring import Keyring, format_key
+from microos.auth._messages import AddSigningKey
+from microos.auth._passwords import create_recovery_proof
+from microos.auth._tokens import new_key
+from microos.errors import RejectedError, UnauthorizedError
+from microos.gossip.diagnostics import MemberSuspected
+from microos.settings import AuthSettings, Settings
+from tests.acceptance.test_admission import SETTINGS, form_cluster, has_three_voters, join
+from tests.acceptance.test_auth import REDIRECT, is_valid, log_in
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+def keyring_of(node: Node) -> Keyring:
+    assert node._kernel.keyring is not None
+    return node._kernel.keyring
+
+
+def key_ids(node: Node) -> set[str]:
+    return {key["kid"] for key in node.auth.keys()["keys"]}
+
+
+def traffic_key_ids(node: Node) -> set[int]:
+    assert node._kernel.admission is not None
+    return set(node._kernel.admission.keys.traffic._keys)
+
+
+def is_revoked(node: Node, name: str) -> bool:
+    return any(each.is_revoked for each in node.auth.cluster.machines() if each.name == name)
+
+
+@pytest.mark.system
+@pytest.mark.seeds(1)
+def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2)
+        await has_three_voters(cluster)
+        a = cluster[0]
+        secret = await a.auth.accounts.create("billing", scopes=[ADMIN])
+        await a.auth.accounts.create("web", redirects=[REDIRECT])
+        await a.auth.accounts.create("ann", user=True, scopes=["read"])
+        await a.config.set("db.password", "hidden", secret=True)
+        await join(cluster, 3)
+        await join(cluster, 4, auth=AuthSettings(client_id="billing", client_secret=secret))
+        thief, service, others = cluster[3], cluster[4], [cluster[n] for n in (0, 1, 2, 4)]
+        await service.auth.token()
+        await a.auth.policy.allow("config.read/db", scope=ADMIN)
+        login = await log_in(a)
+        # A full key table must not prevent the replacement.
+        while len(key_ids(a)) < limits.SIGNING_KEYS_MAX:
+            await a.auth.rotate()
+        await cluster.sleep(1.0)
+        stolen = (await thief.auth.issue("billing", secret)).access_token
+        known, traffic = key_ids(thief), traffic_key_ids(thief)
+        assert [await is_valid(node, stolen) for node in others] == [True] * 4
+        await a.auth.policy.set_mode("enforce")
+        with pytest.raises(RejectedError, match="cannot revoke itself"):
+            await thief.auth.cluster.revoke_member("n3")
+        checked = []
+
+        def check(node: Node) -> None:
+            if is_revoked(node, "n3") and node not in checked:
+                checked.append(node)
+                with pytest.raises(UnauthorizedError, match="revoked"):
+                    node._auth.issuer.tokens.verify(stolen)
+                assert not key_ids(node) & known
+                assert not traffic_key_ids(node) & traffic
+                assert node.http_token != thief.http_token
+                assert service.config.get("db.password") == "hidden"
+
+        for node in others:
+            node._kernel.telemetry.subscribe(RegistryChanged, lambda _, node=node: check(node))
+        await a.auth.cluster.revoke_member("n3")
+        await cluster.sleep(3.0)
+        assert len(checked) == len(others)
+
+        # Legitimate callers carry on, and the abrupt change of keys goes unnoticed by gossip.
+        assert await is_valid(a, await service.auth.token(timeout=0.0))
+        renewed = await cluster[1].auth.logins.refresh("web", login.refresh_token)
+        assert await is_valid(a, renewed.access_token)
+        assert not [
+            note
+            for note in cluster.notes
+            if isinstance(note.what, MemberSuspected)
+            and note.node != 3
+            and note.what.node_id != thief.id
+        ]
+
+        # The old secret authenticates nothing, even after further rotations and a restart.
+        await a.auth.cluster.rotate_keys()
+        await cluster.stop(1)
+        cluster.start(1)
+        await cluster.machines[1].opened.wait()
+        await join(cluster, 5)
+        old = keyring_of(thief)
+        for node in (a, cluster[1], cluster[5]):
+            with pytest.raises(UnauthorizedError, match="incorrect cluster secret"):
+                await node.auth.accounts.recover(
+                    "eve", create_recovery_proof(old, "eve", bytes(12))
+                )
+        late = new_key(a._kernel.runtime.entropy, old, 0)
+        newest = next(reversed(a.auth._machine.keys))
+        await a.auth._log.submit(AddSigningKey(a.auth._log.audit_context(), late, newest), 5.0)
+        assert late.id not in key_ids(a)
+        assert await is_valid(a, (await a.auth.issue("billing", secret)).access_token)
+
+        # Even a backup that the operator vouches for doesn't bring the signing keys back.
+        leader, backup = cluster[cluster.leader()], await thief.backup(stale=True)
+        with pytest.raises(RejectedError, match="a secret that a revoked machine knows"):
+            await leader.restore(backup)
+        await leader.restore(backup, allow_unauthenticated=True)
+        assert not await is_valid(leader, stolen)
+        assert await is_valid(leader, (await leader.auth.issue("billing", secret)).access_token)
+
+    run_cluster(scenario, 6, seed=seed, first=0, settings=SETTINGS)
+
+
+def test_a_run_with_key_rotations_can_be_replayed() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1)
+        await cluster[1].auth.cluster.rotate_keys()
+        await cluster.sleep(2.0)
+
+    def trace_hash() -> str:
+        return run_cluster(scenario, 2, first=0, settings=SETTINGS).sim.trace_hash()
+
+    assert trace_hash() == trace_hash()
+
+
+def test_removing_a_shared_secret_ends_the_signing_keys_that_it_protected() -> None:
+    old, new = format_key(b"a" * 32), format_key(b"b" * 32)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        secret = await cluster[0].auth.accounts.create("billing")
+        tokens = []
+        for secrets in (f"{new},{old}", new):
+            tokens.append((await cluster[0].auth.issue("billing", secret)).access_token)
+            assert await is_valid(cluster[0], tokens[0])
+            await cluster.stop(0)
+            cluster.start(0, secret=secrets)
+            await cluster.ready()
+            await cluster.sleep(1.0)
+
+        assert [await is_valid(cluster[0], token) for token in tokens] == [False, True]
+        assert len(key_ids(cluster[0])) == 1
+
+    run_cluster(scenario, 1, settings=Settings.local(secret=old))
