@@ -141,9 +141,9 @@ def values_of(claims: Mapping[str, Any], path: str) -> list[str]:
     """
     if path not in claims:
         for name, inner in claims.items():
-            if isinstance(inner, dict) and path.startswith(f"{name}."):
-                if found := values_of(inner, path.removeprefix(f"{name}.")):
-                    return found
+            rest = path.removeprefix(f"{name}.")
+            if rest != path and isinstance(inner, dict) and (found := values_of(inner, rest)):
+                return found
         return []
     value = claims[path]
     if isinstance(value, str) and path in SPACE_SEPARATED:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from http.client import HTTPException
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, ProxyHandler, Request, build_opener
@@ -21,7 +20,6 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS
 from microos._base.types import is_secure_url
 from microos.auth._tokens import jose
 
@@ -111,7 +109,7 @@ def _get_json(url: str, kind: type, deadline: float) -> Any:
     except HTTPError as error:
         error.close()
         raise DiscoveryError(f"{url}: HTTP status {error.code}") from error
-    except (OSError, HTTPException, ValueError, *DECODE_ERRORS) as error:
+    except Exception as error:  # No response, however malformed, may stop the node.
         raise DiscoveryError(f"{url}: {getattr(error, 'reason', error)!s:.200}") from error
 
 
@@ -124,6 +122,6 @@ def _import_keys(documents: list[dict[str, Any]]) -> tuple[Any, ...]:
         kind = document.get("kty")
         is_weak = kind == "RSA" and len(str(document.get("n"))) < RSA_MODULUS_MIN
         if kind in ("RSA", "EC") and document.get("use", "sig") == "sig" and not is_weak:
-            with suppress(joserfc.errors.JoseError, LookupError, TypeError, ValueError):
+            with suppress(Exception):  # joserfc raises many types of error for a malformed key.
                 keys.append(joserfc.jwk.JWKRegistry.import_key(document))
     return tuple(keys)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -14,6 +15,7 @@ from joserfc import jws
 from joserfc.jwk import ECKey, OctKey, RSAKey
 
 import microos
+from microos import blocking
 from microos._base import limits
 from microos._security.access import Identity, acting_as
 from microos.auth import _oidc as oidc
@@ -22,6 +24,7 @@ from microos.auth._oidc_claims import ClaimMapper
 from microos.auth._tokens import base64url
 from microos.errors import SettingsError, UnauthorizedError, UnavailableError
 from microos.settings import OidcSettings, Settings
+from tests.proc.processes import TIMEOUT
 from tests.sim.scenario import Cluster, run_cluster
 
 ISSUER = "https://login.example"
@@ -194,7 +197,7 @@ def server() -> Iterator[tuple[str, Responses]]:
 async def test_discovery_accepts_only_sound_responses(
     server: tuple[str, Responses], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discovery, "TIMEOUT", 60.0)
+    monkeypatch.setattr(discovery, "TIMEOUT", TIMEOUT)
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     url, responses = server
     metadata, good = {"issuer": url, "jwks_uri": f"{url}/keys"}, new_key("good").as_dict()
@@ -211,6 +214,7 @@ async def test_discovery_accepts_only_sound_responses(
         "not an HTTPS URL": {METADATA: (200, metadata | {"jwks_uri": "file:///etc/passwd"})},
         "javascript": {METADATA: (200, metadata | {"authorization_endpoint": "javascript:1"})},
         "script-src": {METADATA: (200, metadata | {"token_endpoint": "https://a;script-src"})},
+        "99999999999999999999": {METADATA: (200, metadata | {"jwks_uri": f"{url}{'9' * 20}"})},
         "status 302": {METADATA: (302, metadata)},
         "Expected `object`": {"/keys": (200, [])},
         "exceeds": {"/keys": (200, " " * limits.OIDC_DOCUMENT_BYTES)},
@@ -225,6 +229,22 @@ async def test_discovery_accepts_only_sound_responses(
     found = await discovery.discover(url, trio.CapacityLimiter(1))
 
     assert [key.as_dict() for key in found.keys] == [good]
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_a_provider_that_hangs_delays_neither_startup_nor_other_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(discovery, "TIMEOUT", 3600.0)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        issuer = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        with blocking.open(settings=Settings.local(oidc=TRUST | {"issuer": issuer})) as node:
+            with listener.accept()[0]:
+                node.config.set("orders.limit", 1, timeout=TIMEOUT)
+            claims = base64url(json.dumps({"iss": issuer}).encode())
+            with pytest.raises(UnavailableError, match=issuer):
+                node.auth.verify(f"{base64url(json.dumps({'alg': 'ES256'}).encode())}.{claims}.AA")
 
 
 # The key cache, in virtual time.
