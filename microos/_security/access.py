@@ -756,9 +756,11 @@ class Authorizer:
                 f"{scope!r}; ask an administrator to grant it"
             )
         options = f" --account {name}" * bool(name) + f" --source {source}" * bool(source)
+        # `policy explain` looks up an account's scopes, which an external subject doesn't have.
+        command = "list" if name.startswith(EXTERNAL_PREFIX) else f"explain {resource}{options}"
         raise UnauthorizedError(
             f"{resource}: {who} is not authorized to perform this operation; ask an administrator "
-            f"to grant access (`microos policy explain {resource}{options}`)"
+            f"to grant access (`microos policy {command}`)"
         )
 
     @staticmethod
