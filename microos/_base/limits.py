@@ -443,6 +443,12 @@ KV_RELAYED_MAX = 65_536
 It would take 64 saturated links to reach this limit.
 """
 
+KV_CLIENT_OPERATIONS_MAX = 16_384
+"""The maximum number of operations that an owner runs for the untrusted clients of one machine."""
+
+KV_CLIENT_WATCHED_BUCKETS_MAX = 1024
+"""The number of buckets in an untrusted client's change stream. Keys in others are polled."""
+
 KV_OUTCOMES_MAX = 16_384
 """The number of conditional write results that a coordinator caches to deduplicate retries.
 

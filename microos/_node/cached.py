@@ -125,6 +125,9 @@ def cached(
     cancelled, one of the waiting callers takes over. The least recently used results are evicted
     under memory pressure. If the KV store fails, each caller runs the function itself.
 
+    The results are stored in a bucket that has the cache's `name`, so the authorization policy
+    covers them as `kv.read/NAME` and `kv.write/NAME`. A caller that is denied runs the function.
+
     The cache uses `microos.current_node()`. A cached `def` function blocks its caller, so call it
     from a thread rather than from an event loop.
 

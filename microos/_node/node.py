@@ -102,6 +102,10 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
         kernel, settings = node._kernel, node._kernel.settings
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
         durable = DurableStore(kernel)
+        if settings.ring.participate:
+            from microos.kv._gateway import StoreGateway
+
+            StoreGateway(kernel, driver, durable.declared)
         return Kv(kernel, driver, durable, node._losses, settings.kv.timeout)
 
     return create

@@ -39,6 +39,7 @@ from microos._base.handle import (
     run_inline,
 )
 from microos._base.types import Version
+from microos._security.access import Authorizer
 from microos._values import Codec, InvalidValueError, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
 from microos.kv._iterators import KeyWatch, Scan
@@ -61,6 +62,9 @@ ConsistencyLevel = Literal["one", "quorum"]
 """How many replicas must respond to an operation: any one (`"one"`) or a majority (`"quorum"`)."""
 
 CONSISTENCY_LEVELS = ("one", "quorum")
+
+RESERVED_PREFIXES = ("microos.", "microos:")
+"""The prefixes of the platform's own buckets, which only their features may access."""
 
 TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
@@ -111,7 +115,8 @@ class Bucket(Handle, Generic[T]):
 
     In addition to the exceptions documented for each method, every operation raises `TypeError` or
     `ValueError` for an invalid argument, `LimitError` for a key that is empty or too long, and
-    `UnauthorizedError` if the authorization policy denies access to the bucket.
+    `UnauthorizedError` if the authorization policy denies access to the bucket. `update`, `incr`
+    and `expire` read the stored value, so they require `kv.read` as well as `kv.write`.
 
     Reads can be cancelled safely at any time. A cancelled write may or may not take effect, as if
     it had raised `UncertainError`.
@@ -406,7 +411,8 @@ class Bucket(Handle, Generic[T]):
                 (compare-and-set). Passing 0 is equivalent to `if_absent=True`.
             version: To retry a write idempotently, pass the version from the `UncertainError` that
                 it raised. The retry never overwrites a newer value. This works only for the
-                cluster's in-memory buckets, and can't be combined with a condition.
+                cluster's in-memory buckets, can't be combined with a condition, and isn't available
+                to clients that joined with a join token.
             consistency: `"quorum"` or `"one"`. Defaults to the bucket's consistency level.
                 Conditional writes always use a quorum, and passing `"one"` raises `TypeError`.
             timeout: Seconds to wait. Defaults to the `kv.timeout` setting.
@@ -416,7 +422,7 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas are available. Nothing was written.
             UncertainError: If too few replicas acknowledged the write, which may still take effect.
                 For an unconditional write to an in-memory bucket, `facts["version"]` holds the
-                version to retry with.
+                version to retry with, unless this client joined with a join token.
             LimitError: If the key or value is too large (reason `size`), or the store is full
                 (reason `quota`).
             OverloadedError: If the write timed out while queued behind other operations.
@@ -791,6 +797,18 @@ class Bucket(Handle, Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name} {self._consistency}>"
+
+
+def require_access(access: Authorizer, operation: str, bucket: str) -> None:
+    """Raise `UnauthorizedError` unless the current actor may read or write a bucket."""
+    if bucket.startswith(RESERVED_PREFIXES):
+        access.reject(f"{operation}/{bucket}", "it is internal to microos")
+    access.require(operation, bucket)
+
+
+def is_visible(access: Authorizer, bucket: str) -> bool:
+    """Return whether to include a bucket in a listing for the current actor."""
+    return not bucket.startswith(RESERVED_PREFIXES) and access.may_see("kv.read", bucket)
 
 
 def values_of(keys: Iterable[K], entries: Iterable[bytes | None]) -> list[tuple[K, bytes]]:

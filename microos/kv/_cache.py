@@ -37,7 +37,7 @@ import trio
 from microos._base.handle import in_caller, in_node
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
-from microos.errors import ConflictError, MicroosError
+from microos.errors import ConflictError, MicroosError, UnauthorizedError
 from microos.kv._bucket import Bucket, Item
 from microos.kv._ring_bucket import RingBucket
 
@@ -213,6 +213,8 @@ class CacheLookup:
             self._claim = await self._put_claim(token, replaced)
         except ConflictError:
             return False
+        except UnauthorizedError:
+            raise
         except BaseException:
             # The write may still take effect, and only this caller can release the claim.
             self._cache.kernel.tasks.spawn(partial(self._release, None, token, replaced))
@@ -243,7 +245,7 @@ class CacheLookup:
                 else:
                     await self._cache.claims.delete(self._key, if_version=claim)
                 return
-            except ConflictError:
+            except (ConflictError, UnauthorizedError):
                 return
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)

@@ -27,6 +27,7 @@ from microos._base.types import NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._cluster.calls.outgoing import Outcome
+from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import (
@@ -48,6 +49,7 @@ from microos.ring.fast_path import page_ranges
 from microos.ring.messages import (
     CompareDigestsRequest,
     CoordinateRequest,
+    DelegateRequest,
     FetchKeysRequest,
     ForwardToCoordinator,
     KeyWriteRequest,
@@ -72,6 +74,7 @@ ENDPOINTS: dict[type, str] = {
     # deadlock if both shared a concurrency limit.
     CoordinateRequest: "microos.kv.relay",
     ForwardToCoordinator: "microos.kv.forward",
+    DelegateRequest: "microos.kv.delegate",
     **dict.fromkeys((WatchKeysRequest, PollKeysRequest), "microos.kv.watch"),
     **dict.fromkeys(
         (
@@ -171,6 +174,18 @@ class StoreCoordinator:
                 return await waiter.wait(partial(self._cancel, core, number))
             finally:
                 self.capacity.release(units)
+
+    async def run_for_client(self, begin: BeginOperation) -> object:
+        """Like `run`, but for an untrusted client, which records the operation's span itself."""
+        core = self._running_core()
+        number = begin(core, self._scheduler.now())
+        waiter = self._waiting[number] = self._scheduler.waiter()
+        if len(self._waiting) < BATCH_THRESHOLD or core.has_results:
+            self._pump(core)
+        elif not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._scheduler.call_soon(self._flush)
+        return await waiter.wait(partial(self._cancel, core, number))
 
     async def run_all(
         self, name: str, begin: Sequence[BeginOperation], deadline: float, size: int = 0
@@ -335,7 +350,13 @@ class StoreCoordinator:
             body = encode(request)
             size = len(body)
             backlog[node_id] = backlog.get(node_id, 0) + size
-            self._calls.post(node_id, endpoint, body, deadline, ended)
+            if self._calls.request_token is None:
+                self._calls.post(node_id, endpoint, body, deadline, ended)
+            else:
+                # Requests are combined and retried in the context of whichever task happens to run
+                # the core, so an untrusted client always sends them with its own token.
+                with on_behalf_of(None):
+                    self._calls.post(node_id, endpoint, body, deadline, ended, gather=True)
         except Exception as error:
             self._on_error("kv", error)
             ended(UncertainError("send failed, but the request may already have been transmitted"))

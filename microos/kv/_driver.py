@@ -22,7 +22,7 @@ from microos._base import limits
 from microos._base.alarm import Alarm
 from microos._base.codec import encode
 from microos._base.handle import in_node
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.data_path.calls import DataPath
@@ -51,7 +51,9 @@ from microos.ring.core import (
     StoreEffects,
 )
 from microos.ring.messages import (
+    AnyRingResponse,
     ReplicaResponse,
+    RingRequest,
     RingRequestBatch,
     RingResponseBatch,
     decode_request,
@@ -98,7 +100,7 @@ class StoreDriver(StoreCoordinator):
         At consistency level `one`, the replicas' clocks don't suffice to order a process's writes.
         """
         self._has_stopped = False
-        self._later: dict[int, DeferredResponder] = {}
+        self._later: dict[int, Callable[[bytes], object]] = {}
         self._handle = 0
         self._reported: tuple[int, int] = (0, 0)
         """The ring revision and the number of in-sync replicas last reported to the leader."""
@@ -149,11 +151,16 @@ class StoreDriver(StoreCoordinator):
 
     def _start(self) -> None:
         kernel, now, wall = self._kernel, self._scheduler.now(), self._scheduler.wall()
+        kind = StoreCore
+        if is_untrusted(kernel.ring.owner.node_id):
+            from microos.ring.delegation import DelegatingStoreCore
+
+            kind = DelegatingStoreCore
 
         # All cores of a process share one start time, because replicas use the sender's uptime to
         # measure how long a request was in transit.
         def create_core(me: ReplicaOwner, last_operation: int) -> StoreCore:
-            return StoreCore(
+            return kind(
                 me,
                 self._settings,
                 random=kernel.runtime.random("kv" if me == kernel.ring.owner else "kv.path"),
@@ -314,32 +321,26 @@ class StoreDriver(StoreCoordinator):
                 "received a key-value store request before the node had started"
             )
         if isinstance(request, RingRequestBatch):
-            responses = self._serve_batch(core, request, sender)
+            responses = _serve_batch(core, request, sender, self._scheduler.now())
             if core.has_effects:
                 self._pump(core)
             return encode(responses)
+        response = self.serve(request, sender, later)
+        return None if response is None else encode(response)
+
+    def serve(
+        self, request: RingRequest, sender: NodeId, later: Callable[[bytes], object]
+    ) -> AnyRingResponse | None:
+        """Return the response to a request, or return None and pass it to `later`, encoded."""
+        core = self._core
+        assert core is not None
         self._handle += 1
         response = core.serve(request, sender, self._scheduler.now(), self._handle)
         if response is None:
             self._later[self._handle] = later
         if core.has_effects:
             self._pump(core)
-        return None if response is None else encode(response)
-
-    def _serve_batch(
-        self, core: StoreCore, many: RingRequestBatch, sender: NodeId
-    ) -> RingResponseBatch:
-        """Serve as many requests as fit in one response page. The sender retries the rest."""
-        now, size = self._scheduler.now(), 0
-        responses: list[ReplicaResponse] = []
-        for request in many.requests:
-            response = core.serve(request, sender, now, 0)
-            assert isinstance(response, ReplicaResponse)
-            size += len(response.entry or b"")
-            if responses and size > limits.KV_PAGE_BYTES:
-                break
-            responses.append(response)
-        return RingResponseBatch(tuple(responses))
+        return response
 
     # Running the core.
 
@@ -419,3 +420,19 @@ class StoreDriver(StoreCoordinator):
         queues = [store.capacity.statistics() for store in self._coordinators()]
         size, drops = max(each.size for each in queues), sum(each.drops for each in queues)
         return (replace(queues[0], size=size, drops=drops),)
+
+
+def _serve_batch(
+    core: StoreCore, many: RingRequestBatch, sender: NodeId, now: float
+) -> RingResponseBatch:
+    """Serve as many requests as fit in one response page. The sender retries the rest."""
+    size = 0
+    responses: list[ReplicaResponse] = []
+    for request in many.requests:
+        response = core.serve(request, sender, now, 0)
+        assert isinstance(response, ReplicaResponse)
+        size += len(response.entry or b"")
+        if responses and size > limits.KV_PAGE_BYTES:
+            break
+        responses.append(response)
+    return RingResponseBatch(tuple(responses))

@@ -12,8 +12,8 @@ nodes closest to the leader would starve the other nodes. It is therefore safe f
 proceed without a turn, or after its turn has expired.
 """
 
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
@@ -21,6 +21,7 @@ from typing import Annotated
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -30,8 +31,9 @@ from microos._base.types import unpack_position
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
+from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.kv._durable_machine import (
     DeclareDurableBucket,
     DurableConflict,
@@ -47,6 +49,7 @@ from microos.kv._durable_machine import (
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
+from microos.ring.store import SEPARATOR, bucket_of
 
 TICK_INTERVAL_MAX = 5.0
 """The maximum interval between commands, in seconds, while any key has a TTL. A new leader's clock
@@ -68,6 +71,9 @@ POLL_DELAY = 0.005
 
 RETRY_DELAY = 0.1
 """Seconds before retrying a failed tick or poll, or rechecking the voters' data directories."""
+
+DENIED_POLL_DELAY = 1.0
+"""Seconds between rereads of all watched keys while a member denies the poll."""
 
 _Revision = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -105,7 +111,7 @@ class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
     quota: int = 0
     """The quota in bytes, from the leader's `kv.durable_quota` setting."""
     buckets: tuple[str, ...] = ()
-    """The names of the durable buckets that contain at least one key."""
+    """The names of the durable buckets that contain at least one key and that you may read."""
     requires_data_dir: bool = True
     """Whether the responding member has the `kv.require_data_dir` setting enabled."""
 
@@ -115,6 +121,11 @@ class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
     """For `DurableGet`, the requested entries in order, truncated to fit in one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
+
+
+class PollDurableChanges(msgspec.Struct, frozen=True, array_like=True):
+    after: _Revision
+    buckets: Annotated[list[str], msgspec.Meta(max_length=limits.KV_DURABLE_BUCKETS_MAX)]
 
 
 class DurableKeyChanges(msgspec.Struct, frozen=True, array_like=True):
@@ -128,7 +139,7 @@ _decode_request: Decoder[DurableReadRequest] = Decoder(DurableReadRequest)
 _decode_response: Decoder[DurableReadResponse] = Decoder(DurableReadResponse)
 _decode_name: Decoder[bytes] = Decoder(Name)
 _decode_entry: Decoder[bytes | None] = Decoder(Entry | None)
-_decode_revision: Decoder[int] = Decoder(_Revision)
+_decode_poll: Decoder[PollDurableChanges] = Decoder(PollDurableChanges)
 _decode_changes: Decoder[DurableKeyChanges] = Decoder(DurableKeyChanges)
 
 
@@ -144,16 +155,23 @@ class DurableStore:
         self._applied_at = self._clock.now()
         """The local time at which the state machine's clock last advanced."""
         self._applied = trio.Event()
-        self._recent: deque[tuple[int, int]] = deque()
-        """The revision and name hash of each change since `_recent_after`."""
+        self._recent: deque[tuple[int, bytes, int]] = deque()
+        """The revision, bucket and name hash of each change since `_recent_after`."""
         self._recent_after = 0
         self._restores = 0
         self._turns = _UpdateTurns(self._clock)
         self._watchers: dict[int, dict[trio.Event, None]] = {}
         """The events of the waiting watchers, keyed by name hash."""
+        self._watched_buckets: Counter[str] = Counter()
         self._is_polling = False
         self._reads = MemberQuery(
-            kernel, "microos.kv.durable", _decode_request, _decode_response, self._read
+            kernel,
+            "microos.kv.durable",
+            _decode_request,
+            _decode_response,
+            self._read,
+            authorize=self._authorize_read,
+            redact=self._redact,
         )
         self._updates = MemberQuery(
             kernel,
@@ -162,14 +180,16 @@ class DurableStore:
             _decode_entry,
             self._read_in_turn,
             wait=TURN_WAIT,
+            authorize=self._authorize_update,
         )
         self._polls = MemberQuery(
             kernel,
             "microos.kv.changes",
-            _decode_revision,
+            _decode_poll,
             _decode_changes,
             self._changes_after,
             wait=POLL_WAIT,
+            authorize=lambda poll: self._require("kv.read", poll.buckets),
         )
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.telemetry.subscribe(BecameLeader, lambda event: self._wake())
@@ -267,30 +287,42 @@ class DurableStore:
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
 
     @contextmanager
-    def watching(self, name: bytes) -> Iterator[trio.Event]:
+    def watching(self, bucket: str, name: bytes) -> Iterator[trio.Event]:
         """Yield an event that is set once the key may have changed."""
         changed, key = trio.Event(), xxh3(name)
         self._watchers.setdefault(key, {})[changed] = None
+        self._watched_buckets[bucket] += 1
         try:
             if not self._is_polling:
-                self._is_polling = self._kernel.tasks.spawn(self._poll)
+                with on_behalf_of(None):  # The task serves all watchers.
+                    self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
             del self._watchers[key][changed]
             if not self._watchers[key]:
                 del self._watchers[key]
+            self._watched_buckets[bucket] -= 1
+            if not self._watched_buckets[bucket]:
+                del self._watched_buckets[bucket]
 
     async def _poll(self) -> None:
         """Wake the watchers of changed keys, until no watchers remain."""
         revision = 0
         try:
             while self._watchers:
+                poll = PollDurableChanges(revision, list(self._watched_buckets))
                 try:
-                    changes = await self._polls.query(revision, self._clock.now() + 3 * POLL_WAIT)
+                    changes = await self._polls.query(poll, self._clock.now() + 3 * POLL_WAIT)
+                except UnauthorizedError:
+                    self._wake_watchers(None)  # The affected watchers fail when they reread.
+                    await self._clock.sleep_until(self._clock.now() + DENIED_POLL_DELAY)
+                    continue
                 except MicroosError:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                     continue
-                revision = changes.revision
+                # Ask for the same changes again if another bucket has been watched meanwhile.
+                if self._watched_buckets.keys() <= {*poll.buckets}:
+                    revision = changes.revision
                 self._wake_watchers(changes.hashes)
                 await self._clock.sleep_until(self._clock.now() + POLL_DELAY)
         finally:
@@ -305,14 +337,37 @@ class DurableStore:
 
     # Request handlers, which run on nodes with a Raft log replica.
 
+    def _require(self, operation: str, buckets: Iterable[str]) -> None:
+        for bucket in dict.fromkeys(buckets):
+            self._kernel.access.require(operation, bucket)
+
+    def _authorize_read(self, request: DurableReadRequest) -> None:
+        match request:
+            case DurableGet(names):
+                self._require("kv.read", map(bucket_of, names))
+            case DurableScan(prefix):
+                self._require("kv.read", [bucket_of(prefix, is_prefix=True)])
+            case EndUpdateTurn(name):
+                self._authorize_update(name)
+            case GetDurableUsage():
+                pass  # `_redact` removes the names of unreadable buckets.
+
+    def _authorize_update(self, name: bytes) -> None:
+        for operation in ("kv.write", "kv.read"):
+            self._require(operation, [bucket_of(name)])
+
+    def _redact(self, response: DurableReadResponse) -> DurableReadResponse:
+        readable = filter(partial(self._kernel.access.may_see, "kv.read"), response.usage.buckets)
+        return replace(response, usage=replace(response.usage, buckets=tuple(readable)))
+
     def _on_event(self, event: object) -> None:
         revision = self.machine.revision
         if isinstance(event, DurableKeysTouched):
             for name in event.names:
                 self._turns.end(name)
-                self._recent.append((revision, xxh3(name)))
+                self._recent.append((revision, name.partition(SEPARATOR)[0], xxh3(name)))
             while len(self._recent) > limits.KV_DURABLE_CHANGES:
-                self._recent_after, _ = self._recent.popleft()
+                self._recent_after = self._recent.popleft()[0]
         else:  # A snapshot has replaced the state.
             self._recent.clear()
             self._recent_after = revision
@@ -365,7 +420,8 @@ class DurableStore:
             )
         return self._entry(name)
 
-    async def _changes_after(self, after: int) -> DurableKeyChanges:
+    async def _changes_after(self, poll: PollDurableChanges) -> DurableKeyChanges:
+        after, buckets = poll.after, {bucket.encode() for bucket in poll.buckets}
         if after == self.machine.revision:
             with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
                 await self._applied.wait()
@@ -374,10 +430,11 @@ class DurableStore:
         if not (is_same_epoch and self._recent_after <= after <= revision):
             return DurableKeyChanges(revision, None)
         hashes = []
-        for changed_at, key in reversed(self._recent):
+        for changed_at, bucket, key in reversed(self._recent):
             if changed_at <= after:
                 break
-            hashes.append(key)
+            if bucket in buckets:
+                hashes.append(key)
         return DurableKeyChanges(revision, hashes)
 
     async def _tick(self) -> None:

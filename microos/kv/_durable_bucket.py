@@ -19,7 +19,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, BucketOptions, batches
+from microos.kv._bucket import Bucket, BucketOptions, batches, require_access
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._durable_machine import DurableConflict, DurableWrite
@@ -58,7 +58,7 @@ class DurableBucket(Bucket[T]):
         name = f"{operation} {self.name}"
         return self._kernel.telemetry.recorder.span("store", name, durations=self._driver.durations)
 
-    async def _begin(self, wait: float, *, writes: bool) -> float:
+    async def _begin(self, wait: float, *, writes: bool, reads: bool = False) -> float:
         """Check that an operation may proceed, and return its deadline.
 
         The first write reserves the bucket's name, so that no node can use that name for an
@@ -66,7 +66,9 @@ class DurableBucket(Bucket[T]):
         """
         deadline, store = self._clock.now() + wait, self._store
         await self._kernel.log.wait_joined(deadline)
-        self._kernel.access.require("kv.write" if writes else "kv.read", self.name)
+        require_access(self._kernel.access, "kv.write" if writes else "kv.read", self.name)
+        if reads:
+            require_access(self._kernel.access, "kv.read", self.name)
         if self.name not in store.declared.names:  # The local state may be stale.
             await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         is_declared = self.name in store.declared.names
@@ -104,7 +106,10 @@ class DurableBucket(Bucket[T]):
         return False
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
-        if self._kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
+        kernel = self._kernel
+        if kernel.local.is_untrusted and not kernel.access.may_see("kv.read", self.name):
+            return  # The owners wouldn't list the keys, which this client could delete anyway.
+        if kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
             raise RejectedError(
                 f"bucket {self.name!r} already contains in-memory keys and cannot be opened with "
                 "durable=True; copy the keys to a durable bucket with a different name, or "
@@ -163,7 +168,7 @@ class DurableBucket(Bucket[T]):
         self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
     ) -> None:
         with self._span("update"):
-            time_left = self._time_left(await self._begin(wait, writes=True))
+            time_left = self._time_left(await self._begin(wait, writes=True, reads=True))
             target = _DurableUpdateTarget(self._store, self._prefix + key)
             await self._driver.updates.update(target, target, change, time_left, run=run)
 
@@ -179,7 +184,7 @@ class DurableBucket(Bucket[T]):
         # Ignore errors here. The next read reports them and rechecks the authorization policy.
         with (
             self._kernel.access_control.until_rules_change(),
-            self._store.watching(self._prefix + key) as changed,
+            self._store.watching(self.name, self._prefix + key) as changed,
             suppress(UnavailableError),
         ):
             if version_of(await self._read(key, False, self._timeout)) == version_of(known):

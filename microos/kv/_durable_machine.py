@@ -27,7 +27,8 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
 from microos._base.types import SessionId, pack_position, unpack_position
-from microos.errors import LimitError
+from microos._security.access import Authorizer
+from microos.errors import LimitError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
@@ -41,7 +42,7 @@ from microos.ring.entry import (
     version_bytes,
     version_of,
 )
-from microos.ring.store import SEPARATOR, cost_of
+from microos.ring.store import SEPARATOR, bucket_of, cost_of, name_of
 
 KEYS_MACHINE = 8
 NAMES_MACHINE = 9
@@ -137,6 +138,12 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         return _DurableSnapshot(
             self.revision, self._log_time, self.clock, self.quota, names, entries
         )
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        if not (isinstance(command, DurableWrite) and command.items):
+            return super().authorize(command, access)
+        for bucket in dict.fromkeys(bucket_of(name) for name, _ in command.items):
+            access.require("kv.write", bucket)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -252,6 +259,15 @@ class DurableNames(TypedMachine[DeclareDurableBucket, DurableWritten, list[str]]
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
+
+    def authorize(self, command: DeclareDurableBucket, access: Authorizer) -> None:
+        if bucket_of(name_of(command.bucket, b""), is_prefix=True) != command.bucket:
+            raise RemoteProtocolError(f"invalid bucket name {command.bucket!r}")
+        access.require("kv.write", command.bucket)
+
+    def view(self, access: Authorizer) -> list[str]:
+        may_see = access.may_see
+        return [n for n in self.dump() if may_see("kv.read", n) or may_see("kv.write", n)]
 
     def execute(
         self,

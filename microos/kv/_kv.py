@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, TypeVar, cast, overload
 
 import msgspec
@@ -12,23 +13,23 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
-from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel
+from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel, is_visible
 from microos.kv._cache import ResultCache
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
 from microos.kv._losses import DataLoss, DataLossMachine
-from microos.kv._ring_bucket import NearCacheHolder, RingBucket
-from microos.ring.core import StoreCore
+from microos.kv._ring_bucket import (
+    BUCKETS_MAX,
+    InternalBucket,
+    NearCacheHolder,
+    RingBucket,
+    find_buckets,
+)
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
-from microos.ring.scan import ScanPage
-from microos.ring.store import SEPARATOR
 
 T = TypeVar("T")
-
-BUCKETS_MAX = 100
-"""The maximum number of bucket names that `Kv.buckets` returns."""
 
 
 class KvStatistics(msgspec.Struct, frozen=True):
@@ -149,6 +150,7 @@ class Kv(Handle):
 
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
+                Names that start with `microos.` or `microos:` are reserved for the platform.
             type: The type of the values, which is validated on every read and write. Defaults to
                 `Any`.
             ttl: The default TTL for values, in seconds. Defaults to None, which means no expiry.
@@ -227,9 +229,9 @@ class Kv(Handle):
         Raises:
             NoQuorumError: If a majority of the voters didn't respond in time.
         """
-        return await self._durable.usage(
-            self._driver.deadline_after(self._resolve_timeout(timeout))
-        )
+        deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
+        usage = await self._durable.usage(deadline)
+        return msgspec.structs.replace(usage, buckets=self._visible(usage.buckets))
 
     def _resolve_timeout(self, timeout: float | None) -> float:
         if timeout is None:
@@ -249,6 +251,12 @@ class Kv(Handle):
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
         claims = cast(RingBucket[bytes], self.bucket(name, bytes))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
+
+    def _internal_bucket(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
+        """Return one of the platform's own buckets, which `bucket` can't access. Thread-safe."""
+        options = BucketOptions(name, type, ttl, "quorum", self._timeout)
+        shared = self._driver, self._kernel.access, self._durable.declared, self._near
+        return InternalBucket(options, *shared, evict=False)
 
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.
@@ -280,25 +288,14 @@ class Kv(Handle):
             NoQuorumError: If too few replicas responded in time.
         """
         deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
-        found: list[str] = []
-        after, page = b"", ScanPage([], False)
-        while not page.is_last and len(found) < BUCKETS_MAX:
+        found = await find_buckets(self._driver, self._kernel.access, deadline)
+        durable: Iterable[str] = self._durable.declared.names
+        if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
+            durable = (await self._durable.usage(deadline)).buckets
+        return sorted({*found, *self._visible(durable)})[:BUCKETS_MAX]
 
-            def begin(core: StoreCore, now: float, after: bytes = after) -> int:
-                return core.scan(b"", after, deadline=deadline, now=now)
-
-            page = cast(ScanPage, await self._driver.run("find buckets", begin, deadline))
-            names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
-            found += map(bytes.decode, names)
-            # Skip past all remaining keys of the last bucket.
-            after = found[-1].encode() + b"\1" if names else after
-        access = self._kernel.access
-        if self._durable.declared.names and self._kernel.log.has_leader:
-            found += (await self._durable.usage(deadline)).buckets
-        else:  # Without a Raft leader, we can't filter out empty durable buckets.
-            found += self._durable.declared.names
-        found = sorted({*found})[:BUCKETS_MAX]
-        return [name for name in found if not access.guards_data or access.allows("kv.read", name)]
+    def _visible(self, buckets: Iterable[str]) -> tuple[str, ...]:
+        return tuple(name for name in buckets if is_visible(self._kernel.access, name))
 
     async def force_remove(self, node: str, *, timeout: float | None = None) -> int:
         """Permanently remove a dead node from the ring, giving up any data that only it held.

@@ -20,6 +20,7 @@ from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.types import SessionId
 from microos._cluster.kernel import Kernel
+from microos._security.access import Authorizer
 from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
@@ -95,6 +96,9 @@ class DataLossMachine(TypedMachine[Command, None, _DataLossSnapshot]):
 
     def dump(self) -> _DataLossSnapshot:
         return _DataLossSnapshot(self.holders, self.last)
+
+    def view(self, access: Authorizer) -> _DataLossSnapshot:
+        return _DataLossSnapshot(last=self.last)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]

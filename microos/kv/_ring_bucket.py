@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 from microos._base import limits
 from microos._base.handle import Executor, in_caller, in_node, run_inline
@@ -12,7 +12,14 @@ from microos._base.types import Version
 from microos._cluster.combiner import CONTENDED
 from microos._security.access import Authorizer
 from microos.errors import MicroosError, RejectedError, UncertainError
-from microos.kv._bucket import Bucket, BucketOptions, batches
+from microos.kv._bucket import (
+    RESERVED_PREFIXES,
+    Bucket,
+    BucketOptions,
+    batches,
+    is_visible,
+    require_access,
+)
 from microos.kv._coordinator import StoreCoordinator
 from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
@@ -24,9 +31,12 @@ from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
 from microos.ring.messages import AMOUNT_MAX, Increment
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
-from microos.ring.store import name_of
+from microos.ring.store import SEPARATOR, name_of
 
 T = TypeVar("T")
+
+BUCKETS_MAX = 100
+"""The maximum number of bucket names that `Kv.buckets` returns."""
 
 _run, _run_all = StoreCoordinator.run, StoreCoordinator.run_all
 
@@ -63,18 +73,15 @@ class RingBucket(Bucket[T]):
         self._durable = durable
         self._near = near
         self._flags = EVICTABLE if evict else 0
+        self._is_reserved = self.name.startswith(RESERVED_PREFIXES)
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
 
     def _check(self, operation: str) -> None:
-        if self._access.guards_data:
-            self._access.require(operation, self.name)
+        if self._access.guards_data or self._is_reserved:
+            require_access(self._access, operation, self.name)
         if self.name in self._durable.names:
-            raise RejectedError(
-                f"bucket {self.name!r} is durable; open it with durable=True, or choose a "
-                "different name for the in-memory bucket",
-                reason="bucket_kind",
-            )
+            raise durable_bucket_error(self.name)
 
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
@@ -264,6 +271,7 @@ class RingBucket(Bucket[T]):
         run: Executor,
     ) -> None:
         self._check("kv.write")
+        self._check("kv.read")
         slot, name = slot_of(self._seed, key), self._prefix + key
         driver, deadline = self._driver, self._driver.deadline_after(wait)
 
@@ -295,6 +303,7 @@ class RingBucket(Bucket[T]):
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
         self._check("kv.write")
+        self._check("kv.read")
         slot, name = slot_of(self._seed, encoded_key), self._prefix + encoded_key
         increment = Increment(amount, ttl_to_ms(ttl or self._ttl), ttl is None, bool(self._flags))
         deadline = self._driver.deadline_after(wait)
@@ -340,3 +349,35 @@ class RingBucket(Bucket[T]):
 
     async def _sleep(self, seconds: float) -> None:
         await self._driver.sleep(seconds)
+
+
+class InternalBucket(RingBucket[T]):
+    """One of the platform's own buckets. The feature that uses it authorizes its callers."""
+
+    def _check(self, operation: str) -> None:
+        pass
+
+
+async def find_buckets(driver: StoreDriver, access: Authorizer, deadline: float) -> list[str]:
+    """Return the first names of the in-memory buckets that the current actor may read."""
+    found: list[str] = []
+    after, page = b"", ScanPage([], False)
+    while not page.is_last and len(found) < BUCKETS_MAX:
+
+        def begin(core: StoreCore, now: float, after: bytes = after) -> int:
+            return core.scan(b"", after, deadline=deadline, now=now)
+
+        page = cast(ScanPage, await driver.run("find buckets", begin, deadline))
+        names = sorted({name.partition(SEPARATOR)[0] for name in page.names})
+        found += [name for name in map(bytes.decode, names) if is_visible(access, name)]
+        # Skip past all remaining keys of the last bucket.
+        after = names[-1] + b"\1" if names else after
+    return found
+
+
+def durable_bucket_error(bucket: str) -> RejectedError:
+    return RejectedError(
+        f"bucket {bucket!r} is durable; open it with durable=True, or choose a different name for "
+        "the in-memory bucket",
+        reason="bucket_kind",
+    )

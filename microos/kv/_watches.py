@@ -60,7 +60,7 @@ POLLS_PER_LEASE = 4
 """How often a lease is renewed. Two polls fit into half a lease, which leaves half for delays."""
 
 DECLINED_RETRY_DELAY = 30.0
-"""Seconds after which the near cache's keys are offered again to an owner that had no room."""
+"""Seconds after which the near cache's keys are offered again to an owner that declined."""
 
 Post = Callable[[NodeId, RingRequest, float, Callable[[Outcome], None]], None]
 
@@ -91,7 +91,7 @@ class _WatchedKey:
         self.leases: dict[ReplicaOwner, StreamLease] = {}
         """The leases of the owners that are certain to report the next change to their header."""
         self.unwatched_at: ReplicaOwner | None = None
-        """An owner that declined to watch this key because it has reached its watch limit."""
+        """An owner that declined to watch this key for lack of room or authorization."""
         self.waiters = 0
         self.reported = trio.lowlevel.ParkingLot()
 
@@ -313,15 +313,16 @@ class KeyWatches:
     def _on_watch_response(
         self, stream: _OwnerStream, request: WatchKeysRequest, response: KeyChangesResponse
     ) -> None:
-        if response.code == ReplicaCode.FULL:
-            for _, name in request.add:
-                if name in stream.names:
-                    self._keys[name].unwatched_at = stream.owner
-                    self._keys[name].reported.unpark_all()
-            if self.cache is not None:
-                self.cache.count_declined(len(request.add))
-                retry = partial(self._resend, stream, [name for _, name in request.add])
-                self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
+        is_full = response.code == ReplicaCode.FULL
+        declined = [name for _, name in request.add] if is_full else list(response.declined)
+        for name in declined:
+            if name in stream.names:
+                self._keys[name].unwatched_at = stream.owner
+                self._keys[name].reported.unpark_all()
+        if declined and self.cache is not None:
+            self.cache.count_declined(len(declined))
+            retry = partial(self._resend, stream, declined)
+            self._clock.call_at(self._clock.now() + DECLINED_RETRY_DELAY, retry)
         stream.is_busy = False
         if not stream.is_polling:
             self._poll(stream)

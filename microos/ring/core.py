@@ -75,7 +75,7 @@ from microos.ring.slot_transfer import RingResponseHandler, SlotHandover
 from microos.ring.store import EntryStore
 from microos.ring.transit import TransitClock
 from microos.ring.version_clock import VersionClock
-from microos.ring.watchers import ChangeStreamTable
+from microos.ring.watchers import ChangeStreamTable, KeyChangeStream
 from microos.settings import KvSettings
 
 INTERNAL_TIMEOUT = 5.0
@@ -633,6 +633,10 @@ class StoreCore:
         else:
             code = ReplicaCode.REJECTED
         return KeyChangesResponse(code, self.ring.revision, self.stamp())
+
+    def change_stream(self, node_id: NodeId) -> KeyChangeStream | None:
+        """Return the change stream that a node has open on this owner."""
+        return self._watchers.get(node_id)
 
     def _respond_to_polls(self) -> None:
         """Respond to the polls that have changes to report or have timed out."""

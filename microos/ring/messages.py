@@ -28,11 +28,14 @@ requests start with these fields:
 | 16 | WatchKeysRequest | add keys to the sender's change stream, or remove them |
 | 17 | PollKeysRequest | wait for the next changes on that stream |
 | 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
+| 19 | DelegateRequest | coordinate an untrusted client's read, scan or unconditional write |
 
-Requests can be retried safely, with two restrictions: a `CoordinateRequest` must be retried on the
-same coordinator, and watch and poll requests must be retried on a new stream. Each response
-contains all the information that the requester needs to decide whether the response counts toward a
-quorum.
+Untrusted clients may send only kinds 11 and 16 to 19, which `kv/_gateway.py` authorizes.
+
+Requests can be retried safely, with three restrictions: a `CoordinateRequest` must be retried on
+the same coordinator, watch and poll requests must be retried on a new stream, and a delegated write
+must not be retried. Each response contains all the information that the requester needs to decide
+whether the response counts toward a quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -94,6 +97,8 @@ class ReplicaCode:
     longer accurate (`transit.py`). In a `CoordinateResponse`, this flag instead means that the
     outcome isn't known yet. In both cases, the sender treats the request as lost.
     """
+    DENIED = 512
+    """The receiver didn't accept this copy of an untrusted client's `CoordinateRequest`."""
 
 
 class TimestampedMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
@@ -249,6 +254,43 @@ class PollKeysRequest(RingRequest, frozen=True, array_like=True, tag=17, gc=Fals
     """Milliseconds after which the poll returns even if nothing has changed."""
 
 
+class DelegatedGet(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+    name: _Name
+
+
+class DelegatedGetMany(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_BATCH_MAX)]
+
+
+class DelegatedPut(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    name: _Name
+    value: Annotated[bytes, msgspec.Meta(max_length=limits.KV_VALUE_MAX)] | None
+    """The encoded value, or None to delete the key."""
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=EXPIRY_MAX)]
+    is_evictable: bool
+
+
+class DelegatedScan(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
+    prefix: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
+    """A prefix within one bucket, or empty to get the bare prefix of each readable bucket."""
+    after: Annotated[bytes, msgspec.Meta(max_length=limits.KV_NAME_MAX)]
+
+
+DelegatedWork = DelegatedGet | DelegatedGetMany | DelegatedPut | DelegatedScan
+
+
+class DelegateRequest(RingRequest, frozen=True, array_like=True, tag=19):
+    work: DelegatedWork
+    consistency_one: bool
+    budget_ms: _U64
+    """How long the receiver may take."""
+
+
+ClientRingRequest = (
+    DelegateRequest | CoordinateRequest | ForwardToCoordinator | WatchKeysRequest | PollKeysRequest
+)
+"""The requests that an untrusted client may send."""
+
 SingleKeyRequest = KeyReadRequest | KeyWriteRequest | PaxosPrepare | PaxosAccept
 """The requests that concern a single key and receive a `ReplicaResponse`."""
 
@@ -335,6 +377,16 @@ class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=F
     """The result of an increment."""
 
 
+class DelegateResponse(CoordinateResponse, frozen=True, array_like=True, tag=12, gc=False):
+    """The outcome of a `DelegateRequest`."""
+
+    entries: tuple[_Entry | bool | None, ...] = ()
+    """The result of a `DelegatedGetMany`, with False for each key that must be read by itself."""
+    names: tuple[_Name, ...] = ()
+    """The result of a `DelegatedScan`."""
+    is_last: bool = True
+
+
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):
     """The version and flags (the "head") of each requested key, in request order."""
 
@@ -381,6 +433,8 @@ class KeyChangesResponse(RingResponse, frozen=True, array_like=True, tag=11):
     """The number of `WatchKeysRequest`s that the stream had processed when the poll returned."""
     is_complete: bool = False
     """Whether the stream is still open and has now reported every change."""
+    declined: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_WATCH_BATCH)] = ()
+    """The keys that weren't added to an untrusted client's stream, such as unreadable ones."""
 
 
 AnyRingResponse = (
@@ -389,6 +443,7 @@ AnyRingResponse = (
     | ListSlotResponse
     | FetchKeysResponse
     | CoordinateResponse
+    | DelegateResponse
     | MultiReadResponse
     | MultiWriteResponse
     | ScanKeysResponse
@@ -457,5 +512,6 @@ def _with_version_check(decode: Decoder[T]) -> Callable[[bytes | memoryview], T]
 decode_request = _with_version_check(
     Decoder[AnyRingRequest | RingRequestBatch](AnyRingRequest | RingRequestBatch)
 )
+decode_client_request = Decoder[ClientRingRequest](ClientRingRequest)
 decode_response_batch = _with_version_check(Decoder[RingResponseBatch](RingResponseBatch))
 decode_response = _with_version_check(Decoder[AnyRingResponse](AnyRingResponse))

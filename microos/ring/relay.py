@@ -71,12 +71,15 @@ class CoordinatorLinks:
         """When each coordinator last responded directly."""
         self.forwarder: dict[NodeId, ReplicaOwner] = {}
         """For each coordinator that seems unreachable, the owner that last forwarded to it."""
+        self.failed_at: dict[NodeId, float] = {}
+        """When each owner last failed a delegated operation, unless it has responded since."""
 
     def retain(self, nodes: Container[NodeId]) -> None:
         """Discard the state for all nodes not in `nodes`."""
         self.responded_at = {
             node_id: at for node_id, at in self.responded_at.items() if node_id in nodes
         }
+        self.failed_at = {node_id: at for node_id, at in self.failed_at.items() if node_id in nodes}
         self.forwarder = {
             node_id: via for node_id, via in self.forwarder.items() if node_id in nodes
         }
@@ -175,6 +178,11 @@ class RelayOperation(RingOperation, eq=False, kw_only=True):
         assert self._coordinator is not None
         if response.code & ReplicaCode.REJECTED:
             self._owner_failed(owner, now)
+            return
+        if response.code & ReplicaCode.DENIED and (
+            self._sent or (self._outstanding and self._is_write)
+        ):
+            self._fail(now)  # Another copy of the request may have been accepted.
             return
         if owner == self._coordinator:
             self.links.responded_at[owner.node_id] = now

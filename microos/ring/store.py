@@ -23,13 +23,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
+from microos._base import limits
 from microos._base.deadlines import DeadlineQueue
 from microos._base.hashing import xxh3
+from microos.errors import RemoteProtocolError
 from microos.ring.entry import (
     EVICTABLE,
     FLAGS_OFFSET,
@@ -76,6 +79,23 @@ SEPARATOR = b"\0"
 def name_of(bucket: str, key: bytes) -> bytes:
     """Return a key's storage name, which is unique across buckets."""
     return bucket.encode() + SEPARATOR + key
+
+
+def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:
+    """Return the bucket of a storage name that came from an untrusted client.
+
+    Args:
+        is_prefix: Whether the key may be empty.
+
+    Raises:
+        RemoteProtocolError: If no bucket handle could have produced the name.
+    """
+    bucket, separator, key = name.partition(SEPARATOR)
+    has_key = bool(separator if is_prefix else key) and len(key) <= limits.KV_KEY_MAX
+    if has_key and 0 < len(bucket) <= limits.KV_BUCKET_LENGTH:
+        with suppress(UnicodeDecodeError):
+            return bucket.decode()
+    raise RemoteProtocolError(f"expected a bucket name and a key, got {name[:40]!r}")
 
 
 def cost_of(name: bytes, entry: bytes) -> int:

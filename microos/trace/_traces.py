@@ -241,7 +241,7 @@ class Traces(Handle):
     @cached_property
     def _bucket(self) -> Bucket[list[Span]]:
         """The stored traces. A client doesn't load the store until it needs this bucket."""
-        return self._kv().bucket(BUCKET, list[Span], ttl=self._ttl)
+        return self._kv()._internal_bucket(BUCKET, list[Span], self._ttl)
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(

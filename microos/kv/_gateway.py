@@ -1,0 +1,294 @@
+"""Authorizes the store requests of untrusted clients, and runs them on this owner's core.
+
+    client (`ring/delegation.py`) ─▶ authorize ─▶ rebuild the request ─▶ `StoreDriver` ─▶ replicas
+
+Invariants:
+
+- A client supplies only names, values, TTLs, amounts and conditions. This node computes the slots,
+  timestamps, ring revisions and entry headers, and derives request IDs from the connection.
+- A response that reveals a value requires `kv.read`, even if the operation also writes.
+- A change stream is authorized whenever it is about to respond, with the policy and the token of
+  that moment. It is closed as soon as it covers a bucket that the client may no longer read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from hashlib import blake2b
+from typing import Any
+
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.callbacks import do_nothing
+from microos._base.codec import encode
+from microos._base.exceptions import public_error_name
+from microos._base.scheduler import Waiter
+from microos._base.types import NodeId, is_untrusted, registered_id
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
+from microos.errors import MicroosError, OverloadedError, RemoteProtocolError, UnauthorizedError
+from microos.kv._coordinator import ENDPOINTS, BeginOperation
+from microos.kv._driver import StoreDriver
+from microos.kv._durable_machine import DurableNames
+from microos.kv._ring_bucket import durable_bucket_error, find_buckets
+from microos.ring.core import StoreCore
+from microos.ring.entry import (
+    CONDITIONAL,
+    EVICTABLE,
+    FLAGS_OFFSET,
+    HEADER_SIZE,
+    KEEPS_EXPIRY,
+    NO_VERSION,
+    VERSION_SIZE,
+    expiry_of,
+    is_tombstone,
+    pack_entry,
+    tombstone,
+)
+from microos.ring.get import UNDECIDED
+from microos.ring.messages import (
+    CoordinateRequest,
+    CoordinateResponse,
+    DelegatedGet,
+    DelegatedGetMany,
+    DelegatedPut,
+    DelegatedScan,
+    DelegateRequest,
+    DelegateResponse,
+    ForwardToCoordinator,
+    KeyChangesResponse,
+    PollKeysRequest,
+    ReplicaCode,
+    WatchKeysRequest,
+    decode_client_request,
+)
+from microos.ring.ring import seed_of, slot_of
+from microos.ring.scan import ScanPage
+from microos.ring.store import SEPARATOR, bucket_of, name_of
+
+BUDGET_MAX_MS = 3_600_000
+"""An operation ends after this many milliseconds, however long the client is prepared to wait."""
+
+
+class StoreGateway:
+    """Serves the in-memory store to untrusted clients."""
+
+    def __init__(self, kernel: Kernel, driver: StoreDriver, durable: DurableNames) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._driver = driver
+        self._durable = durable
+        self._load: dict[NodeId, int] = {}
+        """The weight of each machine's running operations, in the units of `KV_OPERATIONS_MAX`."""
+        self._handlers: dict[type, Callable[[Any, IncomingCall], Any]] = {
+            DelegateRequest: self._delegate,
+            CoordinateRequest: self._coordinate,
+            ForwardToCoordinator: self._coordinate,
+            WatchKeysRequest: self._watch,
+            PollKeysRequest: self._poll,
+        }
+        for endpoint in dict.fromkeys(ENDPOINTS[kind] for kind in self._handlers):
+            # A draining owner keeps its slots until it has handed them over.
+            kernel.gateway.serve(endpoint, self._serve, while_draining=True)
+        kernel.machines.on_cluster_replaced(self._reset)
+
+    def _reset(self) -> None:
+        self._load = {}  # The old core's operations never finish.
+
+    async def _serve(self, call: IncomingCall) -> bytes:
+        request = decode_client_request(call.body)
+        response: bytes = await self._handlers[type(request)](request, call)
+        return response
+
+    def _require(self, name: bytes, *operations: str) -> int:
+        """Authorize operations on a key, and return the key's slot."""
+        bucket = bucket_of(name)
+        for operation in operations:
+            self._access.require(operation, bucket)
+        if bucket in self._durable.names:
+            raise durable_bucket_error(bucket)
+        return _slot_of(name)
+
+    def _admit(self, call: IncomingCall) -> Callable[[], None]:
+        """Count an operation against its machine's limit, and return the function that ends it."""
+        load, machine = self._load, registered_id(call.caller)
+        units = 1 + len(call.body) // limits.KV_OPERATION_BYTES
+        if load.get(machine, 0) >= limits.KV_CLIENT_OPERATIONS_MAX:
+            raise OverloadedError(
+                "too many of this machine's store operations are in flight; reduce concurrency"
+            )
+        load[machine] = load.get(machine, 0) + units
+
+        def release() -> None:
+            if left := load.pop(machine) - units:
+                load[machine] = left
+
+        return release
+
+    # Reads, scans and unconditional writes.
+
+    async def _delegate(self, request: DelegateRequest, call: IncomingCall) -> bytes:
+        deadline = self._driver.deadline_after(min(request.budget_ms, BUDGET_MAX_MS) / 1000.0)
+        release = self._admit(call)
+        try:
+            if isinstance(request.work, DelegatedScan) and not request.work.prefix:
+                buckets = await find_buckets(self._driver, self._access, deadline)
+                result: object = ScanPage([name_of(bucket, b"") for bucket in buckets], True)
+            else:
+                begin = self._authorize(request, deadline)
+                with on_behalf_of(None):
+                    result = await self._driver.run_for_client(begin)
+        except MicroosError as error:
+            return encode(_failure(DelegateResponse, ReplicaCode.OK, error))
+        finally:
+            release()
+        return encode(_response_for(result))
+
+    def _authorize(self, request: DelegateRequest, deadline: float) -> BeginOperation:
+        options: Any = {"consistency_one": request.consistency_one, "deadline": deadline}
+        match request.work:
+            case DelegatedGet(name):
+                slot = self._require(name, "kv.read")
+                return lambda core, now: core.get(slot, name, now=now, **options)
+            case DelegatedGetMany(names):
+                located = [(self._require(name, "kv.read"), name) for name in names]
+                return lambda core, now: core.get_many(located, now=now, **options)
+            case DelegatedPut(name, value, ttl_ms, is_evictable):
+                slot = self._require(name, "kv.write")
+                options |= {"ttl_ms": ttl_ms, "version": None, "flags": EVICTABLE * is_evictable}
+                return lambda core, now: core.put(slot, name, value, now=now, **options)
+            case DelegatedScan(prefix, after):
+                self._access.require("kv.read", bucket_of(prefix, is_prefix=True))
+                return lambda core, now: core.scan(prefix, after, deadline=deadline, now=now)
+
+    # Conditional writes, updates and increments.
+
+    async def _coordinate(
+        self, request: CoordinateRequest | ForwardToCoordinator, call: IncomingCall
+    ) -> bytes:
+        core = self._driver.core
+        inner = request if isinstance(request, CoordinateRequest) else request.request
+        is_blind = inner.entry is not None and inner.increment is None
+        try:
+            slot = self._require(inner.name, "kv.write", *(() if is_blind else ("kv.read",)))
+        except MicroosError as error:
+            return encode(_failure(CoordinateResponse, ReplicaCode.DENIED, error))
+        if inner.id is None:
+            raise RemoteProtocolError("the request has no ID")
+        # Each of the client's data paths numbers its requests separately. Hashing the caller into
+        # the ID keeps the client from fetching or preempting the outcome of another node's request.
+        origin = blake2b(f"{call.caller} {inner.id[0]}".encode(), digest_size=16).hexdigest()
+        inner = replace(
+            inner,
+            **_header(core),
+            slot=slot,
+            budget_ms=min(inner.budget_ms, BUDGET_MAX_MS),
+            entry=inner.entry and _conditional_entry(inner.entry),
+            id=(NodeId(origin), *inner.id[1:]),
+        )
+        if isinstance(request, CoordinateRequest):
+            request = inner
+        elif is_untrusted(request.coordinator):
+            raise RemoteProtocolError("a client cannot be the coordinator of a key")
+        else:
+            request = replace(request, **_header(core), request=inner)
+        return await self._submit(request, call, self._admit(call))
+
+    async def _submit(
+        self,
+        request: CoordinateRequest | ForwardToCoordinator | PollKeysRequest,
+        call: IncomingCall,
+        on_finish: Callable[[], None] = do_nothing,
+    ) -> bytes:
+        """Pass a request to the core, which completes it even if the call is cancelled."""
+        waiter: Waiter[bytes] = Waiter()
+
+        def respond(body: bytes) -> None:
+            on_finish()
+            waiter.settle(body)
+
+        with on_behalf_of(None):
+            if (response := self._driver.serve(request, call.caller, respond)) is not None:
+                respond(encode(response))
+        return await waiter.wait(do_nothing)
+
+    # Watches.
+
+    async def _watch(self, request: WatchKeysRequest, call: IncomingCall) -> bytes:
+        core = self._driver.core
+        stream = None if request.is_new else core.change_stream(call.caller)
+        buckets = {} if stream is None else dict(stream.buckets)
+        requested = {name: bucket_of(name) for _, name in request.add}
+        for bucket in dict.fromkeys(requested.values()):
+            if len(buckets) < limits.KV_CLIENT_WATCHED_BUCKETS_MAX and self._may_read([bucket]):
+                buckets[bucket] = None
+        add = tuple((_slot_of(name), name) for name in requested if requested[name] in buckets)
+        with on_behalf_of(None):
+            request = replace(request, **_header(core), add=add)
+            response = self._driver.serve(request, call.caller, do_nothing)
+        assert isinstance(response, KeyChangesResponse)
+        if (stream := core.change_stream(call.caller)) is not None:
+            stream.buckets |= buckets
+        declined = tuple(name for name in requested if requested[name] not in buckets)
+        return encode(replace(response, declined=declined))
+
+    async def _poll(self, request: PollKeysRequest, call: IncomingCall) -> bytes:
+        core = self._driver.core
+        stream = core.change_stream(call.caller)
+        body = await self._submit(replace(request, **_header(core)), call)
+        with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+            if stream is None or self._may_read(stream.buckets):
+                return body
+        # The client reopens the stream, and its unreadable keys are then declined.
+        reopen = WatchKeysRequest(core.me.boot, 0, 0, 0, True, (), ())
+        with on_behalf_of(None):
+            self._driver.serve(reopen, call.caller, do_nothing)
+        raise UnauthorizedError("the change stream covers a bucket that is no longer readable")
+
+    def _may_read(self, buckets: Iterable[str]) -> bool:
+        return all(map(partial(self._access.may_see, "kv.read"), buckets))
+
+
+def _slot_of(name: bytes) -> int:
+    bucket, _, key = name.partition(SEPARATOR)
+    return slot_of(seed_of(bucket.decode()), key)
+
+
+def _header(core: StoreCore) -> dict[str, Any]:
+    """Return the fields that replace the client's, which could otherwise move this node's clock."""
+    return {"revision": core.ring.revision, "stamp": core.stamp(), "sent": 0}
+
+
+def _conditional_entry(entry: bytes) -> bytes:
+    """Rebuild a client's entry from the parts that an application may choose."""
+    if is_tombstone(entry):
+        return tombstone(NO_VERSION, flags=CONDITIONAL)
+    if len(entry) > HEADER_SIZE + limits.KV_VALUE_MAX:
+        raise RemoteProtocolError(f"the value exceeds the limit of {limits.KV_VALUE_MAX} bytes")
+    flags = CONDITIONAL | entry[FLAGS_OFFSET] & (KEEPS_EXPIRY | EVICTABLE)
+    return pack_entry(NO_VERSION, expiry=expiry_of(entry), flags=flags, value=entry[HEADER_SIZE:])
+
+
+def _failure(kind: type[CoordinateResponse], code: int, error: MicroosError) -> CoordinateResponse:
+    return kind(code, 0, 0, b"", public_error_name(error), error.reason, str(error))
+
+
+def _response_for(result: object) -> DelegateResponse:
+    respond = partial(DelegateResponse, ReplicaCode.OK, 0, 0)
+    if isinstance(result, int):
+        return respond(version=result.to_bytes(VERSION_SIZE, "big"))
+    if isinstance(result, ScanPage):
+        names = tuple(result.names[: limits.KV_BULK_KEYS])
+        return respond(names=names, is_last=result.is_last and len(names) == len(result.names))
+    if isinstance(result, list):
+        entries: list[bytes | bool | None] = []
+        size = 0
+        for entry in result:
+            size += len(entry) if isinstance(entry, bytes) else 0
+            entries.append(False if entry is UNDECIDED or size > limits.KV_BULK_BYTES else entry)
+        return respond(entries=tuple(entries))
+    assert result is None or isinstance(result, bytes)
+    return respond(entry=result)

@@ -1,0 +1,223 @@
+"""The store core of an untrusted client, which has an owner coordinate every operation.
+
+    get, put, scan ──────────── DelegateRequest ───▶ any owner of the key ──┬─▶ replicas
+    conditional write, incr ─── CoordinateRequest ─▶ the key's coordinator ─┘   (`relay.py`)
+
+The owner authorizes each request (`kv/_gateway.py`) and runs it on its own core, so the client
+never talks to a replica, and never chooses a version or a ballot.
+
+Invariants:
+
+- A write is sent to another owner only if the previous one is known not to have executed it.
+  Otherwise, its outcome is reported as unknown.
+- A read may be sent to several owners, and the first result wins.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any, ClassVar
+
+from msgspec import field
+
+from microos._base.exceptions import error_from_name
+from microos._base.types import NodeId, Version
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.ring.core import StoreCore
+from microos.ring.entry import version_to_int
+from microos.ring.get import UNDECIDED
+from microos.ring.messages import (
+    AnyRingResponse,
+    DelegatedGet,
+    DelegatedGetMany,
+    DelegatedPut,
+    DelegatedScan,
+    DelegatedWork,
+    DelegateRequest,
+    DelegateResponse,
+    RingRequest,
+)
+from microos.ring.operation import RingOperation
+from microos.ring.relay import RETRY_DELAY, CoordinatorLinks
+from microos.ring.ring import SLOTS, ReplicaOwner
+from microos.ring.scan import ScanPage
+from microos.ring.transit import M, TransitClock
+
+SLOW_AFTER = 0.25
+"""Seconds without a response after which an owner is avoided, and a read is hedged."""
+
+PROBE_AFTER = 5.0
+"""Seconds after which reads try an avoided owner again. Writes wait until it has responded."""
+
+
+class DelegatedOperation(RingOperation, eq=False, kw_only=True):
+    """Sends a read, a scan or an unconditional write to the owners of a slot, one at a time."""
+
+    work: DelegatedWork
+    links: CoordinatorLinks
+    _tried: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _error: MicroosError | None = None
+    """The last error from an owner that didn't execute the operation."""
+
+    response_type: ClassVar[type[AnyRingResponse]] = DelegateResponse
+
+    @property
+    def _is_write(self) -> bool:
+        return isinstance(self.work, DelegatedPut)
+
+    def _begin(self, now: float) -> None:
+        self._tried.clear()
+        self._send_to_next(now)
+
+    def _send_to_next(self, now: float) -> None:
+        context = self.context
+
+        def preference(owner: ReplicaOwner) -> tuple[float, bool]:
+            failed_at = self.links.failed_at.get(owner.node_id, -inf)
+            is_avoided = self._is_write or now < failed_at + PROBE_AFTER
+            return failed_at if is_avoided else -inf, not context.is_near(owner.node_id)
+
+        owners = context.ring.current(self.slot)
+        if untried := [o for o in owners if context.is_up(o) and o not in self._tried]:
+            owner = min(untried, key=preference)
+            self._tried[owner] = None
+            self._send_to(owner)
+            self.wake_at = min(self.deadline, now + SLOW_AFTER)
+        elif self._outstanding:
+            return
+        elif self._error is not None:
+            context.finish(self, self._error)
+        elif self._tried:
+            self._wake_by(now + RETRY_DELAY)
+        else:
+            self._give_up(now)
+
+    def _request(self, owner: ReplicaOwner, stamp: int) -> RingRequest:
+        # Let the owner give up first, so that it can report that nothing was written.
+        left = max(0.0, self.deadline - self.context.now)
+        budget_ms = int((left - min(left / 4, SLOW_AFTER)) * 1000.0)
+        return DelegateRequest(0, 0, 0, self.work, self.consistency_one, budget_ms)
+
+    def _on_response(self, owner: ReplicaOwner, response: DelegateResponse, now: float) -> None:
+        self.links.failed_at.pop(owner.node_id, None)
+        if not response.error:
+            self.context.finish(self, self._result_of(response))
+            return
+        error = error_from_name(response.error, response.message, response.reason)
+        if isinstance(error, UnavailableError):
+            self._error = error
+        if isinstance(error, UnavailableError | UncertainError):
+            self.on_no_response(owner, isinstance(error, UncertainError), now)
+        else:
+            self.context.finish(self, error)
+
+    def _result_of(self, response: DelegateResponse) -> object:
+        match self.work:
+            case DelegatedGet():
+                return response.entry and self._from_wire(response.entry)
+            case DelegatedGetMany(names):
+                entries = (*response.entries, *[False] * len(names))[: len(names)]
+                return [UNDECIDED if isinstance(entry, bool) else entry for entry in entries]
+            case DelegatedScan():
+                return ScanPage(list(response.names), response.is_last)
+            case DelegatedPut():
+                return version_to_int(response.version)
+
+    def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
+        self._outstanding.pop(owner, None)
+        self._owner_failed(owner, now, sent=sent)
+
+    def _owner_failed(self, owner: ReplicaOwner, now: float, *, sent: bool = True) -> None:
+        self.links.failed_at[owner.node_id] = now
+        if sent and self._is_write:
+            self.context.finish(self, _uncertain_error())
+        else:
+            self._send_to_next(now)
+
+    def _on_wake(self, now: float) -> None:
+        for owner in self._outstanding:
+            self.links.failed_at[owner.node_id] = now
+        if not self._outstanding:
+            self._begin(now)
+        elif not self._is_write:
+            self._send_to_next(now)
+
+    def _fail(self, now: float) -> None:
+        if self._is_write and self._outstanding:
+            self.context.finish(self, _uncertain_error())
+        else:
+            self._to_retry.update(self._tried)  # Report these owners as unresponsive.
+            self.context.finish(self, self._error or self._no_quorum())
+
+
+class _UnsynchronizedTransitClock(TransitClock):
+    """Accepts every response as it is.
+
+    Owners never adopt an untrusted client's clock, so a client whose clock is ahead would take all
+    responses for late ones. It stores no entries, so the delay can't extend a TTL.
+    """
+
+    def received(self, message: M, sender: NodeId, now: float) -> M:
+        return message
+
+
+class DelegatingStoreCore(StoreCore):
+    """A `StoreCore` that sends no requests to replicas. See there for the methods' arguments."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._transit = _UnsynchronizedTransitClock(self.stamps, self.now)
+
+    def put(
+        self,
+        slot: int,
+        name: bytes,
+        value: bytes | None,
+        *,
+        ttl_ms: int,
+        consistency_one: bool,
+        version: Version | None,
+        deadline: float,
+        now: float,
+        flags: int = 0,
+    ) -> int:
+        if version is not None:
+            raise RejectedError(
+                "a client that joined with a join token cannot use the version argument, because "
+                "only members assign versions; use if_version for a write that is safe to retry"
+            )
+        work = DelegatedPut(name, value, ttl_ms, bool(flags))
+        return self._delegate(slot, work, consistency_one, deadline, now)
+
+    def get(
+        self, slot: int, name: bytes, *, consistency_one: bool, deadline: float, now: float
+    ) -> int:
+        return self._delegate(slot, DelegatedGet(name), consistency_one, deadline, now)
+
+    def get_many(
+        self, names: list[tuple[int, bytes]], *, consistency_one: bool, deadline: float, now: float
+    ) -> int:
+        work = DelegatedGetMany(tuple([name for _, name in names]))
+        return self._delegate(names[0][0], work, consistency_one, deadline, now)
+
+    def scan(self, prefix: bytes, after: bytes, *, deadline: float, now: float) -> int:
+        slot = self.random.randrange(SLOTS)
+        return self._delegate(slot, DelegatedScan(prefix, after), False, deadline, now)
+
+    def _delegate(
+        self, slot: int, work: DelegatedWork, consistency_one: bool, deadline: float, now: float
+    ) -> int:
+        number, links = self._take_number(now), self._coordinator_links
+        self.start(
+            DelegatedOperation(
+                self, number, slot, b"", deadline, consistency_one, work=work, links=links
+            )
+        )
+        return number
+
+
+def _uncertain_error() -> UncertainError:
+    return UncertainError(
+        "the write was sent to an owner of the key but not confirmed; it may still take effect, so "
+        "read the key to check"
+    )
