@@ -827,7 +827,7 @@ class Settings(Section, frozen=True, kw_only=True):
 
     def _for_client(self, environment: Mapping[str, str]) -> "Settings":
         """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set."""
-        seeds = self.seeds
+        seeds = self._with_token().seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
             try:

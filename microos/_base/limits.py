@@ -48,6 +48,15 @@ lower than the highest counter received.
 REGISTERED_MAX = 256
 """The maximum number of machines, including revoked ones, in a cluster that uses join tokens."""
 
+CLIENT_PROCESSES_MAX = 256
+"""The maximum number of live untrusted clients on one machine."""
+
+CLIENT_SESSIONS_MAX = 2048
+"""The maximum number of sessions that the untrusted clients on one machine hold."""
+
+CLIENT_RECORDS_MAX = 4 * MIB
+"""The maximum total size of the records that the untrusted clients on one machine announce."""
+
 REGISTERED_SIZE = 60 * KIB
 """The maximum encoded size of the machine registry, which a new member receives in one frame."""
 

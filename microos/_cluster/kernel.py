@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -52,6 +53,9 @@ from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
 from microos.raft.sessions import CLUSTER_VERSION
 
+if TYPE_CHECKING:
+    from microos._cluster.admission.keys import RegisteredKeys
+
 
 class Kernel:
     """Owns the components of a node. Features register with them before `start` is called."""
@@ -69,22 +73,30 @@ class Kernel:
         self.access = self.access_control.policy
 
         keys = None
+        self.registered = None
+        """The admitted machines, if the cluster uses join tokens."""
         if local.credentials:
-            from microos._cluster.admission.keys import ClusterKeys
+            from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
 
-            keys = ClusterKeys(local, local.credentials, self.access_control)
+            if not local.is_untrusted:
+                keys = ClusterKeys(local, local.credentials, self.access_control)
+            self.registered = keys or RegisteredKeys(local.credentials)
         self.keyring = keys.secrets if keys is not None else local.shared_keyring
-        """The keyring that encrypts stored values, or None if the cluster has no secret."""
-        self.transport = transport = NodeTransport(local, tasks, telemetry, self.access, keys)
+        """The keyring that encrypts stored values, or None if this node has no secret."""
+        self.transport = transport = NodeTransport(
+            local, tasks, telemetry, self.access, self.registered, keys
+        )
         self.calls = calls = transport.calls
         self.gateway = ClientGateway(calls, self.access)
         self.paths = transport.paths
-        self.members = members = MemberDirectory(local, transport.gossip, keys)
+        self.members = members = MemberDirectory(local, transport.gossip, self.registered)
         self.finder = finder = ClusterFinder(local, transport, members)
 
         self.log = log = ReplicatedLog(local, telemetry, members, lambda: self.readiness.reason())
         self.ring = RingOwnership(local, telemetry, calls, members, log)
-        self.readiness: NodeReadiness = NodeReadiness(local, telemetry, members, log, finder, keys)
+        self.readiness: NodeReadiness = NodeReadiness(
+            local, telemetry, members, log, finder, self.registered
+        )
         self.quorum_probe = probe = QuorumProbe(local, calls, members, log)
         self.shutdown = ShutdownSequence(local, telemetry, transport, members, log, probe)
         self.reencryption = Reencryption(runtime.clock, tasks, log, self.keyring)
@@ -97,12 +109,32 @@ class Kernel:
                 local, keys, self.access, transport, members, log, self.reencryption
             )
 
-        parts = GroupParts(local, telemetry, self.access_control, transport, members, self.machines)
+        parts = GroupParts(
+            local, telemetry, self.access_control, transport, members, self.machines, self.gateway
+        )
         self.epochs = EpochMonitor(parts, log, finder, self.readiness)
         self._role = RaftRole(
             parts, log, self.ring, finder, self.epochs, self.readiness, self.shutdown
         )
         self._connect_parts()
+        if self.registered is not None:
+            self._connect_untrusted_clients(parts, self.registered)
+
+    def _connect_untrusted_clients(self, parts: GroupParts, keys: RegisteredKeys) -> None:
+        from microos._cluster.membership.roster import ClientRoster, MemberTableServer
+
+        roster = ClientRoster()
+        if not self.local.is_untrusted:
+            self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))
+            MemberTableServer(self.runtime.clock, self.calls, self.members)
+            return
+        from microos._cluster.membership.untrusted import UntrustedClient
+
+        client = UntrustedClient(parts, keys, self.log, self.finder.seeds, self.quorum_probe)
+        self.machines.register(roster)
+        self.machines.register(keys.registry, client.on_registry_event)
+        self.tasks.on_start(client.run)
+        self.shutdown.on_leave(client.leave)
 
     def _connect_parts(self) -> None:
         self.machines.register(self.ring.machine, self.ring.report_event)

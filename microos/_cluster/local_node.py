@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 
 import msgspec
 
-from microos._base.types import Address, BootId, NodeId, is_untrusted, parse_address
-from microos._cluster.admission.credentials import MemberCredentials, obtain_credentials
+from microos._base.types import (
+    Address,
+    BootId,
+    NodeId,
+    is_untrusted,
+    parse_address,
+    untrusted_node_id,
+)
+from microos._cluster.admission.credentials import (
+    MemberCredentials,
+    OpenKeyStore,
+    obtain_credentials,
+)
 from microos._cluster.consensus.files import NodeFiles, OpenLog
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
@@ -37,6 +49,7 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     """The keys from the shared secret, if there is one."""
     credentials: MemberCredentials | None
     """This node's own keys, if the cluster uses join tokens."""
+    open_key_store: OpenKeyStore
     listeners: Sequence[StreamListener]
     udp: UdpSocket
 
@@ -66,6 +79,7 @@ async def open_local_node(
     settings: Settings,
     service: str = "",
     listen_locally: Callable[[Address], StreamListener | None] = lambda address: None,
+    key_store: OpenKeyStore | None = None,
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
@@ -73,6 +87,7 @@ async def open_local_node(
         service: The primary service of this process.
         listen_locally: Returns the Unix socket listener for local admin commands, or None. It is
             called with the node's address as soon as the port is bound.
+        key_store: Holds the credential that the clients on this machine share.
 
     Raises:
         UnavailableError: If the port is already in use.
@@ -85,16 +100,29 @@ async def open_local_node(
     listener, udp = await bind(runtime.network, parse_address(settings.bind))
     address, node_id = _advertised(listener.address, settings), files.identity.node_id
     name = settings.name or f"node-{node_id[:4]}"
+    open_key_store = key_store or (lambda: nullcontext(runtime.disk))
     try:
-        credentials = await obtain_credentials(
-            runtime, settings, node_id, name, address, is_member=bool(files.identity.cluster)
-        )
+        async with open_key_store() as disk:
+            credentials = await obtain_credentials(
+                msgspec.structs.replace(runtime, disk=disk),
+                settings,
+                node_id,
+                name,
+                address,
+                is_member=bool(files.identity.cluster),
+                is_ephemeral=key_store is None and settings.data_dir is None,
+            )
+        machine = credentials.own_entry() if credentials and settings.client else None
         local = listen_locally(address)
     except BaseException:
         listener.close()
         udp.close()
         raise
-    if settings.name and (settings.client or settings.raft.observer):
+    if machine is not None:
+        node_id, remembered = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id), None
+        name = f"{settings.name or machine.name}-{node_id[:4]}"
+        service = service or "".join(machine.services[:1])
+    elif settings.name and (settings.client or settings.raft.observer):
         name += f"-{node_id[:4]}"  # Several processes may share the configured name.
     secret = settings.secret
     return LocalNode(
@@ -110,6 +138,7 @@ async def open_local_node(
         remembered=remembered,
         shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
         credentials=credentials,
+        open_key_store=open_key_store,
         listeners=[listener] if local is None else [listener, local],
         udp=udp,
     )

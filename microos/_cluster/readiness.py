@@ -25,7 +25,7 @@ from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
 
 if TYPE_CHECKING:
-    from microos._cluster.admission.keys import ClusterKeys
+    from microos._cluster.admission.keys import RegisteredKeys
 
 POLL_INTERVAL = 0.05
 """Seconds between polls of the readiness conditions that haven't been met yet."""
@@ -43,7 +43,7 @@ class NodeReadiness:
     _members: MemberDirectory
     _log: ReplicatedLog
     _finder: ClusterFinder
-    _keys: ClusterKeys | None
+    _keys: RegisteredKeys | None
 
     def __post_init__(self) -> None:
         self._clock = self._local.runtime.clock

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
-from microos._base.types import Address, BootId, NodeId
+from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
+from microos._cluster.admission.credentials import admission_tls
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.data_path.paths import DataPaths
 from microos._cluster.diagnostics import OtherClusterRejected
@@ -35,13 +36,13 @@ from microos._net.links import LinkManager
 from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import Channel
 from microos._security.access import Authorizer
-from microos.errors import StorageError
+from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
 
 if TYPE_CHECKING:
-    from microos._cluster.admission.keys import ClusterKeys
+    from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
 
 DUPLICATE_EXIT_DELAY = 0.2
 """Seconds that a duplicate process delays its exit, so that the original receives its `Hello`."""
@@ -62,6 +63,7 @@ class NodeTransport:
         tasks: NodeTasks,
         telemetry: NodeTelemetry,
         access: Authorizer,
+        registered: RegisteredKeys | None,
         keys: ClusterKeys | None,
     ) -> None:
         self._local = local
@@ -69,6 +71,7 @@ class NodeTransport:
         self._counters = local.runtime.counters
         self._tasks = tasks
         self._telemetry = telemetry
+        self._registered = registered
         self._keys = keys
         self._keyring = local.shared_keyring if keys is None else keys.traffic
         self._started_at = self._clock.now()
@@ -106,23 +109,26 @@ class NodeTransport:
             on_error=self._telemetry.internal_error,
             admit=self._admit,
             tls_factory=self._create_tls(),
+            is_registered=None if self._registered is None else self._registered.is_registered,
         )
 
     def _create_tls(self) -> TlsSessionFactory | None:
+        local = self._local
+        if local.credentials is not None:
+            label, private = local.settings.cluster, local.credentials.private
+            return admission_tls(local.runtime, label, local.node_id, private)
         if self._keyring is None:
             return None
         # Import lazily, because OpenSSL is slow to load and is only needed if a cluster secret is
         # configured.
         from microos._net.tls import TlsContext
 
-        local = self._local
         return TlsContext(
             self._keyring,
             label=local.settings.cluster,
             name=local.service or local.name,
             node=local.node_id,
             entropy=local.runtime.entropy,
-            private=local.credentials.private if local.credentials is not None else None,
         )
 
     def _create_gossip(self) -> GossipDriver:
@@ -141,7 +147,7 @@ class NodeTransport:
             ),
             boot=local.boot,
             label=label_hash(settings.cluster),
-            udp=local.udp,
+            udp=None if local.is_untrusted else local.udp,
             links=self.links,
             keyring=self._keyring,
             on_diagnostic=self._on_gossip_diagnostic,
@@ -152,6 +158,12 @@ class NodeTransport:
         # Send all Raft messages at urgent priority to preserve their order. They can't starve other
         # traffic, because large append requests are split.
         return self.links.send(node_id, channel, body, urgent=True)
+
+    def disconnect_revoked(self, machine_id: NodeId) -> None:
+        """Close the links to all processes of a machine."""
+        for node_id in self.links.outboxes():
+            if registered_id(node_id) == machine_id:
+                self.links.close(node_id, "revoked")
 
     def other_clusters(self) -> tuple[str, ...]:
         """Return the name and address of a node from each foreign cluster seen recently."""
@@ -176,8 +188,8 @@ class NodeTransport:
 
     def _admit(self, hello: Hello, certified_key: bytes) -> str:
         """Return the reason to reject a link, or an empty string."""
-        if self._keys is not None and (
-            objection := self._keys.rejection_reason(hello, certified_key)
+        if self._registered is not None and (
+            objection := self._registered.rejection_reason(hello, certified_key)
         ):
             self._counters[f"admission.{objection}"] += 1
             self.links.report_foreign(hello.address, objection)
@@ -201,6 +213,9 @@ class NodeTransport:
         Raises:
             RemoteProtocolError: If the frame is malformed. The link is then closed.
         """
+        if channel != Channel.SESSION and is_untrusted(node_id):
+            self._counters["admission.members_only"] += 1
+            raise RemoteProtocolError(f"an untrusted client can't use the {channel.name} channel")
         if channel == Channel.GOSSIP:
             address = self.gossip.address_of(node_id) or Address("", 0)
             self.gossip.receive(body, node_id, boot, address)
@@ -214,7 +229,8 @@ class NodeTransport:
             case LinkUp():
                 self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)
             case LinkLost():
-                self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
+                if not is_untrusted(diagnostic.node_id):
+                    self.gossip.link_lost(diagnostic.node_id, diagnostic.boot, diagnostic.clean)
                 self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)

@@ -21,9 +21,9 @@ every handshake having the same size. Certificates don't expire, but become inva
 key that signed them is removed. To that end, `tls.py` disables OpenSSL's validity period check, and
 the certificates use the dates that RFC 5280 defines for "no expiration".
 
-In a cluster with join tokens, each certificate contains the node's registered public key
-(`MemberKey`). Peers verify that key, so members can't impersonate each other
-(`_cluster/admission/admission.py`).
+A cluster with join tokens derives its CA from public information instead, because its clients hold
+no cluster key. There, a certificate only carries the machine's registered public key (`MemberKey`).
+Peers verify that key, so machines can't impersonate each other (`_cluster/admission/`).
 
 This is the only module that imports x509.
 """

@@ -43,7 +43,6 @@ from microos._net.handshake import (
 )
 from microos._net.link import LINGER
 from microos._net.network import Network
-from microos._net.tls_stream import TlsSessionFactory
 from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
@@ -201,7 +200,6 @@ class LinkTable(Protocol):
     label: int
     clock: Clock
     network: Network
-    tls_factory: TlsSessionFactory | None
     counters: Counter[str]
 
     @property
@@ -210,6 +208,7 @@ class LinkTable(Protocol):
     def address_of(self) -> Callable[[NodeId], Address | None]: ...
     def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
+    async def secure(self, connection: HandshakeConnection) -> None: ...
 
 
 class DataConnections:
@@ -244,8 +243,7 @@ class DataConnections:
         try:
             with self._clock.timeout_at(self._clock.now() + DIAL_TIMEOUT):
                 connection = HandshakeConnection(await links.network.dial(address))
-                if links.tls_factory is not None:
-                    await connection.start_tls(links.tls_factory.dial(), self._clock)
+                await links.secure(connection)
                 hello = await exchange_hellos(connection, links.label, links.me())
                 if (
                     isinstance(hello, Hello)

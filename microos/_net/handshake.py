@@ -116,6 +116,10 @@ class RegisteredMember(msgspec.Struct, frozen=True, array_like=True):
     """When the member joined, as Unix time."""
     revoked: int = 0
     """When the member was revoked, as Unix time, or 0 if it hasn't been."""
+    is_client: bool = False
+    """Whether this machine runs untrusted clients, whose node IDs all end with `node_id`."""
+    is_ephemeral: bool = False
+    """Whether this is a client that has no data directory, so its key dies with its process."""
 
 
 class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -127,13 +131,13 @@ class AdmissionRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The cluster's keys and registered members."""
+    """The registered machines and, unless the recipient is a client, the cluster's keys."""
 
-    secrets: Annotated[tuple[_Key, ...], msgspec.Meta(min_length=1, max_length=limits.KEYS_MAX)]
+    secrets: Annotated[tuple[_Key, ...], msgspec.Meta(max_length=limits.KEYS_MAX)]
     """The first secret encrypts stored values. The others are used only for decryption."""
     number: int
     traffic: _Key
-    """The key that encrypts all traffic. `number` increases with each key rotation."""
+    """The key that encrypts datagrams. `number` increases with each key rotation."""
     changes: int
     """The number of changes made to the member registry so far."""
     members: tuple[RegisteredMember, ...]

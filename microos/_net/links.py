@@ -116,6 +116,8 @@ class LinkManager:
             yet, and returns the response. Pass None if the cluster doesn't use join tokens.
         tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
             secret.
+        is_registered: Returns whether a public key belongs to an admitted machine. If this is
+            given, anyone can sign a certificate, so only its key identifies a peer.
     """
 
     me: Callable[[], Hello]
@@ -133,6 +135,7 @@ class LinkManager:
     admit: Callable[[Hello, bytes], str]
     on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
     tls_factory: TlsSessionFactory | None = None
+    is_registered: Callable[[bytes], bool] | None = None
 
     def __post_init__(self) -> None:
 
@@ -426,9 +429,8 @@ class LinkManager:
             return
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
-        if is_control and self.on_admission is not None:
-            # Any member can issue itself a CLI certificate, so accepting admin commands over TCP
-            # would let any member impersonate this node.
+        if is_control and self.is_registered is not None:
+            # The CLI has no registered key, and its certificate proves nothing.
             raise DecryptionError("commands are accepted only on the Unix socket", reason="plain")
 
     async def _respond_to_hello(
@@ -505,8 +507,7 @@ class LinkManager:
         self._open[connection] = None
         is_kept = False
         try:
-            if self.tls_factory is not None:
-                await connection.start_tls(self.tls_factory.dial(), self.clock)
+            await self.secure(connection)
             response = await exchange_hellos(connection, self.label, self.me())
             # There must be no trio checkpoint after this point. Otherwise, another task could add a
             # link between our check for an existing link and the call to `_link`.
@@ -539,6 +540,17 @@ class LinkManager:
         finally:
             if not is_kept:
                 self._drop(connection)
+
+    async def secure(self, connection: HandshakeConnection) -> None:
+        """Start TLS on an outbound connection, so that our `Hello` never reaches a stranger.
+
+        Raises:
+            DecryptionError: If the peer doesn't belong to this cluster.
+        """
+        if self.tls_factory is not None:
+            await connection.start_tls(self.tls_factory.dial(), self.clock)
+        if self.is_registered is not None and not self.is_registered(connection.certified_key):
+            raise DecryptionError("the peer's key isn't registered", reason="unauthenticated")
 
     def _decide(
         self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None
@@ -585,13 +597,13 @@ class LinkManager:
             rejection = "cluster"
         elif connection.certified_node is not None and (
             connection.certified_node != hello.node_id
-            or hello.service not in ("", connection.certified_service)
+            or not (self.is_registered or hello.service in ("", connection.certified_service))
         ):
             self._foreign(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
-            rejection = "self"
-            if hello.boot != me.boot:
+            rejection = self.admit(hello, connection.certified_key) or "self"
+            if rejection == "self" and hello.boot != me.boot:
                 # The peer's uptime was sampled before ours, so at most one of the two processes
                 # considers the other to be older.
                 self.on_diagnostic(DuplicateNodeId(hello.address, is_older=hello.age > me.age))

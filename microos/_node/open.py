@@ -29,6 +29,7 @@ from microos._base import forks
 from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
+from microos._cluster.admission.credentials import OpenKeyStore
 from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
@@ -147,14 +148,20 @@ def opener(
         chosen = Settings.load(**given)
     else:
         chosen = settings.replace(**given)
-    must_connect = False
+    must_connect, key_store = False, None
     if chosen.client:
         must_connect = not chosen.seeds
+        if chosen.join_token is not None and chosen.data_dir is not None:
+            from microos._storage.system import borrow_directory
+
+            key_store = partial(borrow_directory, chosen.data_dir / "client")
         chosen = chosen._for_client(os.environ)  # det: only without seeds
     chosen.validate()
     check_system()
     report = _make_observer(observe)
-    return partial(_open_system, chosen, report, services, middleware, must_connect, may_share)
+    return partial(
+        _open_system, chosen, report, services, middleware, must_connect, may_share, key_store
+    )
 
 
 def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
@@ -183,6 +190,7 @@ async def _open_system(  # det: closed by its own `async with`
     middleware: Sequence[Callable[..., Any]],
     must_connect: bool,
     may_share: bool,
+    key_store: OpenKeyStore | None,
     make_adapter: AdapterFactory,
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
@@ -214,7 +222,14 @@ async def _open_system(  # det: closed by its own `async with`
         # serves the control socket.
         has_socket = sharing is None or is_shared
         async with open_in_runtime(
-            runtime, settings, services, middleware, make_adapter, stop=True, has_socket=has_socket
+            runtime,
+            settings,
+            services,
+            middleware,
+            make_adapter,
+            stop=True,
+            has_socket=has_socket,
+            key_store=key_store,
         ) as node:
             # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
             clock.spawn = node._kernel.tasks.spawn
@@ -389,6 +404,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     *,
     stop: bool = False,
     has_socket: bool = False,
+    key_store: OpenKeyStore | None = None,
 ) -> AsyncIterator[Node]:
     """Run a node in the given runtime until the block exits.
 
@@ -399,6 +415,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             the node has already stopped or left.
         has_socket: Whether to serve the control socket for the current OS user. This is ignored for
             client nodes.
+        key_store: Holds the credential that the clients on this machine share.
     """
 
     settings = settings._with_token()
@@ -413,7 +430,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
 
     service = services[0].name if services else ""
-    kernel = Kernel(await open_local_node(runtime, settings, service, listen_locally))
+    kernel = Kernel(await open_local_node(runtime, settings, service, listen_locally, key_store))
     nursery_open, block_ended, stopped = trio.Event(), trio.Event(), trio.Event()
     tasks: trio.Nursery
     has_started = False

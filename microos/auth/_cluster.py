@@ -16,7 +16,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.keyring import format_key
 from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
-from microos.errors import RejectedError
+from microos.errors import RejectedError, UnauthorizedError
 
 if TYPE_CHECKING:
     from microos._cluster.admission.admission import AdmissionController
@@ -40,18 +40,17 @@ class AdmittedMachine(msgspec.Struct, frozen=True):
     name: str
     """The name of the machine's node."""
     node: str
-    """The ID of the machine's node."""
+    """The ID of the machine's node, or the common suffix of the IDs of its clients."""
     address: str
     """The HOST:PORT address of the machine's node."""
     services: tuple[str, ...]
     """The services that the machine may announce, or empty if it is unrestricted."""
     joined: float
     """The Unix time at which the machine was admitted."""
-    until: float
-    """The Unix time at which the machine's certificate expires unless it is renewed.
-
-    For a revoked machine, this is the time of revocation.
-    """
+    revoked_at: float | None
+    """The Unix time at which the machine was revoked, or None."""
+    is_client: bool
+    """Whether the machine runs untrusted clients, which hold none of the cluster's keys."""
     is_revoked: bool
     """Whether the machine's membership has been revoked."""
 
@@ -81,6 +80,7 @@ class ClusterCredentials(Handle):
         services: Collection[str] = (),
         ttl: float = 3600.0,
         uses: int = 1,
+        client: bool = False,
         timeout: float = TIMEOUT,
     ) -> str:
         """Return a token with which a new machine can join: `Settings.load(join_token=…)`.
@@ -90,6 +90,8 @@ class ClusterCredentials(Handle):
                 announce any service.
             ttl: Seconds until the token expires. Defaults to one hour.
             uses: The number of machines that can join with the token. Defaults to 1.
+            client: If true, the token admits only clients, which are untrusted and receive none of
+                the cluster's keys. By default, it also admits members, which are fully trusted.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
@@ -106,7 +108,7 @@ class ClusterCredentials(Handle):
             raise ValueError(
                 "service names must not be empty; omit `services` to allow all services"
             )
-        return await self._admission().create_token(services, ttl, uses, timeout)
+        return await self._admission().create_token(services, ttl, uses, timeout, client)
 
     async def revoke_member(self, node: str, *, timeout: float = TIMEOUT) -> None:
         """Permanently revoke a machine's membership.
@@ -114,6 +116,8 @@ class ClusterCredentials(Handle):
         All nodes disconnect from the revoked machine and stop trusting every key that it knew. This
         invalidates all access tokens and unused join tokens, and earlier backups can only be
         restored with `allow_unauthenticated`. Services renew their tokens automatically.
+        A client knew none of the keys, so revoking it only removes all processes of its machine and
+        the token that it joined with.
 
         Args:
             node: The name or ID of the machine's node.
@@ -127,9 +131,9 @@ class ClusterCredentials(Handle):
         await self._admission().revoke(node, timeout)
 
     async def rotate_keys(self, *, timeout: float = TIMEOUT) -> None:
-        """Rotate the keys for traffic, certificates, stored secrets and backups, without downtime.
+        """Rotate the keys for traffic, stored secrets and backups, without downtime.
 
-        Traffic and certificate keys are also rotated automatically every day.
+        The traffic key is also rotated automatically every day.
 
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -144,8 +148,8 @@ class ClusterCredentials(Handle):
     @any_thread
     def machines(self) -> tuple[AdmittedMachine, ...]:
         """Return the admitted machines, including revoked ones. This does no I/O."""
-        admission = self._kernel.admission
-        if admission is None:
+        keys = self._kernel.registered
+        if keys is None:
             return ()
         return tuple(
             AdmittedMachine(
@@ -154,13 +158,19 @@ class ClusterCredentials(Handle):
                 str(member.address),
                 member.services,
                 member.since,
-                member.revoked or admission.valid_until,
+                member.revoked or None,
+                member.is_client,
                 member.revoked > 0,
             )
-            for member in admission.keys.members.values()
+            for member in keys.members.values()
         )
 
     def _admission(self) -> AdmissionController:
+        if self._kernel.local.is_untrusted:
+            raise UnauthorizedError(
+                "a client that joined with a token cannot manage machines or keys; do this on a "
+                "member"
+            )
         if self._kernel.admission is None:
             raise RejectedError(
                 "join tokens are not enabled for this cluster; to enable them, create a new "

@@ -20,7 +20,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
-from microos._base.types import Index, SessionId
+from microos._base.types import Index, NodeId, SessionId, registered_id
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import (
     CommandStamp,
@@ -130,6 +130,8 @@ class CompositeMachine:
         """The last applied configuration."""
         self.cluster_version = 1
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
+        self.changed_at: dict[int, Index] = {}
+        """The last index at which each state machine may have changed."""
 
     def begin(self, mark: SnapshotMark) -> None:
         """Advance the empty state to `mark`, the initial snapshot of a new cluster."""
@@ -217,10 +219,13 @@ class CompositeMachine:
                 "release of microos; upgrade all nodes",
             )
         outcome = machine.apply(SessionId(command.session), command.body, stamp)
+        self.changed_at[command.machine] = stamp.index
         events.extend((command.machine, event) for event in outcome.events)
         if outcome.revoked:
             infos = self._sessions.infos.items()
-            ended = tuple(id for id, info in infos if info.node_id in outcome.revoked)
+            ended = tuple(
+                id for id, info in infos if registered_id(info.node_id) in outcome.revoked
+            )
             self._system(ExpireSessions(ended), stamp, events)
         return outcome.result
 
@@ -244,7 +249,9 @@ class CompositeMachine:
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
         if ended:
             for number, machine in self._machines.items():
-                events.extend((number, event) for event in machine.on_sessions_ended(ended, stamp))
+                for event in machine.on_sessions_ended(ended, stamp):
+                    self.changed_at[number] = stamp.index
+                    events.append((number, event))
         return encode(result)
 
     # Reads.
@@ -316,11 +323,41 @@ class CompositeMachine:
             RemoteProtocolError: If the chunks are invalid or belong to an unknown state machine.
                 The state is unusable afterward.
         """
+        self._load({**dict.fromkeys(self._machines, b""), **self._reassemble(chunks)})
+
+    def view_chunks(self, node_id: NodeId, views: Mapping[int, bytes]) -> list[bytes]:
+        """Return the chunks that carry `views` and its own sessions to an untrusted client."""
+        infos = self._sessions.infos.items()
+        own = tuple(
+            SessionSnapshot(id, info, 0, ()) for id, info in infos if info.node_id == node_id
+        )
+        system = _SystemState(
+            self.applied, self.time, self.configuration, own, self.cluster_version
+        )
+        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
+        for number, view in views.items():
+            version = self._machines[number].version
+            empty = [encode(_SnapshotChunk(number, version, b""))]
+            chunks += list(_encode_chunks(number, version, view)) or empty
+        return chunks
+
+    def load_views(self, chunks: Iterable[bytes]) -> tuple[tuple[int, object], ...]:
+        """Load the result of `view_chunks`, and return the events for the changed state machines.
+
+        Raises:
+            RemoteProtocolError: As for `restore`.
+        """
         joined = self._reassemble(chunks)
+        self._load(joined)
+        return tuple((number, MachineRestored(self.applied)) for number in sorted(joined))
+
+    def _load(self, joined: Mapping[int, bytes]) -> None:
         system = _decode_system(joined.get(SYSTEM, b""))
         self._sessions.restore(system.sessions)
         for number, machine in self._machines.items():
-            machine.restore(joined.get(number, b""))
+            if number in joined:
+                machine.restore(joined[number])
+                self.changed_at[number] = system.index
         self.applied = system.index
         self.time = system.time
         self.configuration = system.configuration

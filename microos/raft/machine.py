@@ -164,6 +164,9 @@ class TypedMachine(ABC, Generic[C, R, S]):
         """
         return self._empty_state()
 
+    def authorize_encoded(self, command: bytes, access: Authorizer) -> None:
+        self.authorize(self._decode_command(command), access)
+
     # The `StateMachine` protocol.
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:

@@ -38,18 +38,19 @@ class BackupSecret(Struct):
     "cluster.list",
     scope="microos:node:read",
     show=table(
-        "name state services joined until address node",
-        state=lambda row: "revoked" if row["is_revoked"] else "member",
+        "name state services joined revoked_at address node",
+        state=lambda row: (
+            "revoked" if row["is_revoked"] else "client" if row["is_client"] else "member"
+        ),
         services=lambda row: row["services"] or "all",
         joined=time_cell("joined"),
-        until=time_cell("until"),
+        revoked_at=lambda row: time_cell("revoked_at")(row) if row["is_revoked"] else "",
     ),
 )
 async def list_machines(node: Node) -> list[AdmittedMachine]:
     """List the admitted and revoked machines.
 
-    SERVICES lists the services that a machine may register. UNTIL is the expiry time of the
-    machine's current certificate. For a revoked machine, UNTIL is the time of revocation.
+    SERVICES lists the services that a machine may register.
     """
     return list(node.auth.cluster.machines())
 
@@ -65,6 +66,7 @@ async def create_token(
     ] = (),
     ttl: Annotated[float, Meta(ge=1.0, le=WAIT_MAX)] = 3600.0,
     uses: Annotated[int, Meta(ge=1, le=limits.REGISTERED_MAX)] = 1,
+    client: bool = False,
     timeout: float,
 ) -> JoinTokenCreated:
     """Create a join token for a new machine.
@@ -75,12 +77,13 @@ async def create_token(
         services: A service that the machine may register. Default: any service.
         ttl: How long the token is valid.
         uses: How many machines can join with the token.
+        client: Admit only clients, which are untrusted and receive none of the cluster's keys.
 
     Example:
-        microos cluster token --service orders --ttl 1h
+        microos cluster token --client --service orders --ttl 1h
     """
     token = await node.auth.cluster.create_join_token(
-        services=services, ttl=ttl, uses=uses, timeout=timeout
+        services=services, ttl=ttl, uses=uses, client=client, timeout=timeout
     )
     return JoinTokenCreated(token)
 
@@ -110,8 +113,8 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
 async def rotate(node: Node, *, timeout: float) -> Acknowledged:
     """Rotate all cluster keys without downtime.
 
-    This rotates the keys that protect network traffic, certificates, stored secrets and backups.
-    The traffic and certificate keys are also rotated automatically every day. Backups taken after
+    This rotates the keys that protect gossip traffic, stored secrets and backups.
+    The traffic key is also rotated automatically every day. Backups taken after
     the rotation are encrypted with a new secret, which you need in order to restore them into
     another cluster. Run `microos cluster secret` to print it.
     """

@@ -8,10 +8,9 @@ Every node checks the public key in a peer's certificate against that peer's reg
 (`rejection_reason`), so only the machine that holds the private key can act as that member. The
 machine saves its keys in the `member` file and never needs a token again.
 
-The traffic key is rotated daily and whenever a member is revoked. Certificates are signed by an
-authority derived from the traffic key, so they become invalid when that key is retired. A node that
-was offline during a rotation contacts any known member, proves possession of its registered key,
-and receives the current traffic key in return.
+The traffic key is rotated daily and whenever a member is revoked. A node that was offline during a
+rotation contacts any known member, proves possession of its registered key, and receives the
+current traffic key in return. A client is admitted in the same way, but receives no keys.
 
 Stored values and backups are encrypted with a separate secret. That secret is rotated along with
 the traffic key when an operator requests a rotation or revokes a member. The leader then
@@ -25,13 +24,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
+from math import inf
 
 import msgspec
 import trio
 
 from microos._base.codec import encode
 from microos._base.limits import KEY_SIZE, KEYS_MAX
-from microos._base.types import Address, NodeId, parse_address
+from microos._base.types import Address, NodeId, is_untrusted, parse_address, registered_id
 from microos._cluster.admission.credentials import (
     FILE,
     REJECTIONS,
@@ -45,7 +45,9 @@ from microos._cluster.admission.registry import (
     RegisterFirstMember,
     RegisterMember,
     RemoveMembers,
+    RevokeClient,
     RotateTrafficKey,
+    public_entries,
 )
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
@@ -55,6 +57,7 @@ from microos._cluster.reencryption import Reencryption
 from microos._cluster.transport import NodeTransport
 from microos._net.handshake import (
     AdmissionRequest,
+    AdmissionResponse,
     Bye,
     HandshakeConnection,
     LinkMessage,
@@ -119,7 +122,7 @@ class AdmissionController:
         self._label = local.settings.cluster
         self._node = local.node_id
         self._access = access
-        self._links = transport.links
+        self._transport = transport
         self._directory = directory
         self._log = log
         self._reencryption = reencryption
@@ -127,16 +130,12 @@ class AdmissionController:
         self._tls_factory: TlsSessionFactory | None = None
         self._revoked: dict[NodeId, None] = {}
         """The members whose revocation has already been reported."""
+        self._remove_at: dict[NodeId, float] = {}
         self._must_save = False
         self._awake = trio.Event()
         self.keys = keys
         self.registry = keys.registry
         transport.links.on_admission = self.serve
-
-    @property
-    def valid_until(self) -> float:
-        """The Unix time by which all members' current certificates expire."""
-        return self.registry.key_time + KEY_ROTATION_INTERVAL
 
     def on_event(self, event: object) -> None:
         """Apply a registry change: adopt any new keys and disconnect revoked members."""
@@ -156,14 +155,14 @@ class AdmissionController:
             self._reencryption.start()
 
     def _disconnect_revoked(self, node_id: NodeId) -> None:
-        self._links.close(node_id, "revoked")
+        self._transport.disconnect_revoked(node_id)
         if any(member.node_id == node_id for member in self._directory.all()):
             self._directory.forget(node_id)
 
     # Admin operations.
 
     async def create_token(
-        self, services: Collection[str], ttl: float, uses: int, timeout: float
+        self, services: Collection[str], ttl: float, uses: int, timeout: float, client_only: bool
     ) -> str:
         """Issue a new join token.
 
@@ -172,13 +171,19 @@ class AdmissionController:
                 services.
             ttl: Seconds until the token expires.
             uses: The number of machines that can join with the token.
+            client_only: Whether the token admits only untrusted clients.
         """
         if self._must_register():
             await self._register()
         secret = self._runtime.entropy(SECRET_SIZE)
         digest = hashlib.sha256(secret).digest()
         offer = CreateJoinToken(
-            self._audit_context(), digest, tuple(sorted(set(services))), int(ttl * 1_000_000), uses
+            self._audit_context(),
+            digest,
+            tuple(sorted(set(services))),
+            int(ttl * 1_000_000),
+            uses,
+            client_only,
         )
         await self._log.execute(MemberRegistry, offer, timeout=timeout)
         return str(
@@ -193,8 +198,10 @@ class AdmissionController:
             RejectedError: If the member is this machine.
             UnavailableError: If the remaining live voters would not form a majority.
         """
-        current = self.registry.remaining()
-        found = [node_id for node_id, member in current.items() if name in (node_id, member.name)]
+        current = {n: member for n, member in self.registry.members.items() if not member.revoked}
+        processes = [m.node_id for m in self._directory.all() if name in (m.node_id, m.name)]
+        ids = [name, *(registered_id(node_id) for node_id in processes if is_untrusted(node_id))]
+        found = [n for n, member in current.items() if n in ids or name == member.name]
         # A machine that rejoined after its Raft log was corrupted is registered under several node
         # IDs that share one public key.
         if len({current[node_id].key for node_id in found}) != 1:
@@ -208,7 +215,11 @@ class AdmissionController:
                 f"{name!r} cannot revoke itself, because it would know the keys that it generates "
                 "to replace its own; revoke it from another member"
             )
-        await self.rotate(timeout, found[0])
+        if current[found[0]].is_client:
+            command = RevokeClient(self._audit_context(), found[0])
+            await self._log.execute(MemberRegistry, command, timeout=timeout)
+        else:
+            await self.rotate(timeout, found[0])
 
     async def rotate(self, timeout: float, revoked: str = "", *, with_secret: bool = True) -> None:
         """Rotate the traffic key, optionally revoking a member.
@@ -302,8 +313,14 @@ class AdmissionController:
                     return Bye("token_unknown" if token is None else "token_used")
                 if token.expires_at <= self.registry.time:
                     return Bye("token_expired")
+                if token.client_only and not member.is_client:
+                    return Bye("client_only")
             else:
-                former = [each for each in self.keys.members.values() if each.key == member.key]
+                former = [
+                    each
+                    for each in self.keys.members.values()
+                    if each.key == member.key and not each.is_client
+                ]
                 if not former or any(each.revoked for each in former):
                     return Bye("revoked" if former else "unregistered")
             try:
@@ -321,7 +338,11 @@ class AdmissionController:
             return Bye("unregistered")
         if known.revoked:
             return Bye("revoked")
-        return self.keys.credentials.cluster
+        cluster = self.keys.credentials.cluster
+        if known.is_client:
+            members = public_entries(cluster.members)
+            return AdmissionResponse((), 1, bytes(KEY_SIZE), cluster.changes, members)
+        return cluster
 
     # Background maintenance.
 
@@ -339,6 +360,7 @@ class AdmissionController:
                     await self.rotate(COMMIT_TIMEOUT, with_secret=False)
                 elif self._log.leads() and (
                     gone := self.registry.remaining().keys() & self._long_absent()
+                    | self._exited_clients()
                 ):
                     await self._log.execute(
                         MemberRegistry, RemoveMembers(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
@@ -380,10 +402,27 @@ class AdmissionController:
             and (member.node_id not in views or views[member.node_id].durable is False)
         }
 
+    def _exited_clients(self) -> set[NodeId]:
+        """Return the clients without a data directory that have left or have long been absent."""
+        now = self._clock.now()
+        states = {registered_id(m.node_id): m.state for m in self._directory.all()}
+        self._remove_at = {
+            node_id: min(
+                self._remove_at.get(node_id, inf),
+                now + (POLL_INTERVAL if state is MemberState.LEFT else REMOVE_AFTER),
+            )
+            for node_id, member in self.registry.members.items()
+            if member.is_client and member.is_ephemeral and not member.revoked
+            if (state := states.get(node_id)) is not MemberState.ALIVE
+        }
+        return {node_id for node_id, due in self._remove_at.items() if due <= now}
+
     def _addresses(self) -> list[Address]:
         """Return the addresses of current and former members, and of the seeds."""
         members, settings = self._directory, self._settings
-        known = [m.address for m in members.all()] + [m.address for m in members.former]
+        known = [m.address for m in members.all() if not m.is_client] + [
+            m.address for m in members.former
+        ]
         seeds = [parse_address(seed) for seed in settings.seeds if is_literal(seed)]
         return [address for address in known + seeds if address != self._me.address]
 
@@ -420,10 +459,9 @@ class AdmissionController:
 
     async def _fetch_keys(self) -> None:
         """Fetch the current traffic key from another member, in case we missed a rotation."""
-        trusted = {member.key[:32] for member in self.keys.members.values() if not member.revoked}
-        former = (
-            member.address for member in self.keys.members.values() if member.node_id != self._node
-        )
+        members = [member for member in self.keys.members.values() if not member.is_client]
+        trusted = {member.key[:32] for member in members if not member.revoked}
+        former = (member.address for member in members if member.node_id != self._node)
         for address in dict.fromkeys([*self._addresses(), *former]):
             try:
                 cluster = await request_admission(

@@ -1,15 +1,19 @@
 """Loads a node's keys from its data directory, requests them from a member, or generates them.
 
-Admission requests use TLS, but anyone can derive the signing key of the certificate authority, so a
+All connections use TLS, but anyone can derive the signing key of the certificate authority, so a
 certificate proves only that the peer holds the matching private key. Trust comes from key pinning:
 a new machine reads the expected public key from its join token, and a returning member reads it
 from its `member` file.
+
+A client receives none of the cluster's keys. Its `member` file holds only its machine's private key
+and the public keys of the other machines, and all worker processes on the machine share that file.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import AbstractAsyncContextManager
 
 import msgspec
 import trio
@@ -31,6 +35,7 @@ from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
+from microos._storage.disk import Disk
 from microos._storage.files import read_small, write_small
 from microos.errors import RemoteProtocolError, StorageError, UnauthorizedError, UnavailableError
 from microos.settings import Settings
@@ -44,7 +49,9 @@ JOIN_TIMEOUT = 5.0
 REJECTIONS = {
     "token_unknown": "the join token is unknown to this cluster, or has been discarded",
     "token_expired": "the join token has expired",
-    "token_used": "the join token has already been used",
+    "token_used": "the join token has already been used; set data_dir to keep a machine's "
+    "credential across restarts and to share it between workers",
+    "client_only": "the join token only admits clients; open the node with client=True",
     "revoked": "this node has been revoked; to rejoin the cluster, start with an empty data "
     "directory",
     "identity": "this node's ID is already registered to another machine; start with an empty data "
@@ -55,6 +62,15 @@ REJECTIONS = {
 """Maps each admission rejection reason to its error message."""
 
 
+OpenKeyStore = Callable[[], AbstractAsyncContextManager[Disk]]
+"""Gives exclusive access to the directory that holds `FILE`."""
+
+
+def machine_id_of(public_key: bytes) -> NodeId:
+    """Return the ID under which a client's machine is registered."""
+    return NodeId(hashlib.sha256(public_key).hexdigest()[:16])
+
+
 class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     """A member's keys, as stored in the `member` file."""
 
@@ -62,6 +78,16 @@ class MemberCredentials(msgspec.Struct, frozen=True, array_like=True):
     """The private key of the member's `MemberKey` pair."""
     cluster: AdmissionResponse = AdmissionResponse((bytes(32),), 0, bytes(32), 0, ())
     """The cluster's keys. Their `number` is 0 until the node has been admitted."""
+
+    def own_entry(self) -> RegisteredMember:
+        """Return this machine's registry entry, as last saved."""
+        from microos._net.certificates import MemberKey
+
+        public = MemberKey(self.private).public
+        for member in self.cluster.members:
+            if member.key == public:
+                return member
+        raise UnauthorizedError(REJECTIONS["unregistered"], reason="unregistered")
 
 
 class AdmissionRequested(msgspec.Struct, frozen=True):
@@ -83,11 +109,13 @@ async def obtain_credentials(
     address: Address,
     *,
     is_member: bool = False,
+    is_ephemeral: bool = False,
 ) -> MemberCredentials | None:
     """Load this node's keys, exchange its join token for them, or generate them for a new cluster.
 
     Args:
         is_member: Whether the data directory already belongs to a cluster.
+        is_ephemeral: Whether this is a client whose key won't survive its process.
 
     Returns:
         The credentials, or None if the cluster doesn't use join tokens.
@@ -114,6 +142,10 @@ async def obtain_credentials(
     # Persist the private key first, so that a retry after a lost response uses the same key.
     await write_small(runtime.disk, FILE, encode(saved))
     me = RegisteredMember(node_id, name, MemberKey(saved.private).public, address)
+    if settings.client:
+        me = msgspec.structs.replace(
+            me, node_id=machine_id_of(me.key), is_client=True, is_ephemeral=is_ephemeral
+        )
     if settings.join_token is None:
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
         cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
@@ -186,6 +218,8 @@ async def request_admission(
         if connection is not None:
             connection.stream.abort()
     match response:
+        case AdmissionResponse(secrets=()) if request.member.is_client:
+            return response
         case AdmissionResponse(secrets, exposed=exposed) if (
             exposed < len(secrets) == len(set(map(key_id, secrets)))
         ):

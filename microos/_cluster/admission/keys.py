@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from microos._base.limits import KEY_SIZE, KEYS_MAX
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted, registered_id
 from microos._cluster.access_control import AccessControl
 from microos._cluster.admission.credentials import MemberCredentials
 from microos._cluster.admission.registry import MemberRegistry
@@ -65,31 +65,26 @@ def _decrypt_secrets(
     return secrets, data[0]
 
 
-class ClusterKeys:
-    """This node's current view of the cluster's keys and registered members."""
+class RegisteredKeys:
+    """The public keys of all admitted machines, which is all that an untrusted client knows."""
 
-    def __init__(
-        self, local: LocalNode, credentials: MemberCredentials, access_control: AccessControl
-    ) -> None:
-        from microos._net.certificates import MemberKey
-
-        self._runtime = local.runtime
-        self._clock = local.runtime.clock
-        self._label = label = local.settings.cluster
-        self._node = local.node_id
-        self._access_control = access_control
+    def __init__(self, credentials: MemberCredentials) -> None:
         self.credentials = credentials
-        self.own_key = MemberKey(credentials.private)
         self.registry = MemberRegistry()
-        self.traffic = Keyring((credentials.cluster.traffic,), label)
-        """The keyring that encrypts datagrams and signs this node's certificate."""
-        self.secrets = Keyring(credentials.cluster.secrets, label, credentials.cluster.exposed)
-        """The keyring that encrypts stored values and backups."""
         self.members: Mapping[NodeId, RegisteredMember]
-        """All members, including revoked ones."""
+        """All machines, including revoked ones."""
         self._learn_members()
         self.admission_error = ""
         """The reason that the cluster is rejecting this node, or an empty string."""
+
+    def machine_of(self, node_id: NodeId) -> RegisteredMember | None:
+        """Return the machine that may use a node ID. A client can't use a trusted node's ID."""
+        member = self.members.get(registered_id(node_id))
+        return member if member is not None and member.is_client == is_untrusted(node_id) else None
+
+    def is_registered(self, key: bytes) -> bool:
+        """Return whether a certificate's key belongs to a machine that hasn't been revoked."""
+        return any(each.key[:32] == key and not each.revoked for each in self.members.values())
 
     def rejection_reason(self, hello: Hello, key: bytes) -> str:
         """Return the reason to reject a peer, or an empty string.
@@ -97,23 +92,61 @@ class ClusterKeys:
         Args:
             key: The public key in the peer's certificate.
         """
-        member = self.members.get(hello.node_id)
+        member = self.machine_of(hello.node_id)
         if member is None:
             return "unregistered"
         if member.revoked:
             return "revoked"
         if member.key[:32] != key:
             return "identity"
-        if member.services and hello.service not in ("", *member.services):
+        # A client without a service would evade the rules that deny access to its service.
+        allowed = member.services if member.is_client else ("", *member.services)
+        if member.services and hello.service not in allowed:
             return "service"
         return ""
 
     def may_announce(self, node_id: NodeId, service: str) -> bool:
         """Return whether a member's join token allows it to announce `service`."""
-        member = self.members.get(node_id)
+        member = self.machine_of(node_id)
         if member is None:
             return False
+        if member.is_client and service.startswith("db."):
+            return service in member.services  # A database receives other services' data.
         return not member.services or service in member.services
+
+    def apply_registry(self) -> None:
+        """Adopt the current machines from the replicated registry."""
+        self._learn_members()
+
+    def _learn_members(self) -> None:
+        """Update `members` from the registry or the last admission response, whichever is newer."""
+        latest, changes = self.credentials.cluster, self.registry.changes
+        if changes and changes >= latest.changes:
+            members = tuple(self.registry.members.values())
+            latest = msgspec.structs.replace(latest, changes=changes, members=members)
+            self.credentials = msgspec.structs.replace(self.credentials, cluster=latest)
+        self.members = {member.node_id: member for member in latest.members}
+
+
+class ClusterKeys(RegisteredKeys):
+    """The cluster's own keys, which only members hold."""
+
+    def __init__(
+        self, local: LocalNode, credentials: MemberCredentials, access_control: AccessControl
+    ) -> None:
+        from microos._net.certificates import MemberKey
+
+        super().__init__(credentials)
+        self._runtime = local.runtime
+        self._clock = local.runtime.clock
+        self._label = label = local.settings.cluster
+        self._node = local.node_id
+        self._access_control = access_control
+        self.own_key = MemberKey(credentials.private)
+        self.traffic = Keyring((credentials.cluster.traffic,), label)
+        """The keyring that encrypts datagrams."""
+        self.secrets = Keyring(credentials.cluster.secrets, label, credentials.cluster.exposed)
+        """The keyring that encrypts stored values and backups."""
 
     def sign(self, announcement: bytes) -> bytes:
         """Sign one of this node's gossip announcements (see `gossip/state.py`)."""
@@ -124,7 +157,7 @@ class ClusterKeys:
         from microos._net.certificates import is_signed
 
         member = self.members.get(node_id)
-        if member is None or member.revoked:
+        if member is None or member.revoked or member.is_client:
             self._runtime.counters["admission.announced_by_others"] += 1
             return False
         if not is_signed(member.key, announcement, proof):
@@ -158,15 +191,6 @@ class ClusterKeys:
         """Adopt the keys and the member list from another member's admission response."""
         self._replace_key(cluster)
         self._learn_members()
-
-    def _learn_members(self) -> None:
-        """Update `members` from the registry or the last admission response, whichever is newer."""
-        latest, changes = self.credentials.cluster, self.registry.changes
-        if changes and changes >= latest.changes:
-            members = tuple(self.registry.members.values())
-            latest = msgspec.structs.replace(latest, changes=changes, members=members)
-            self.credentials = msgspec.structs.replace(self.credentials, cluster=latest)
-        self.members = {member.node_id: member for member in latest.members}
 
     def _replace_key(self, cluster: AdmissionResponse) -> None:
         """Phase in a new traffic key or, after a revocation, switch to it immediately."""

@@ -3,11 +3,10 @@
     RegisterFirstMember ────────────────────────▶ member ──RotateTrafficKey──▶ revoked
     CreateJoinToken ─▶ token ──RegisterMember──▶
 
-The traffic key encrypts datagrams, and the certificate authority derived from it signs all members'
-certificates (`_net/certificates.py`). The Raft log never contains the key in plaintext. Instead, it
-stores one copy per member, encrypted with that member's public key, so a revoked member can't read
-the next traffic key. The secrets that protect stored values are in turn encrypted with the traffic
-key.
+The traffic key encrypts datagrams. The Raft log never contains it in plaintext. Instead, it stores
+one copy per member, encrypted with that member's public key, so a revoked member can't read the
+next traffic key. The secrets that protect stored values are in turn encrypted with the traffic key.
+The machines of clients are registered too, but get no copy.
 
 Expiry is measured in log time, so all nodes agree on when a token expires.
 """
@@ -15,6 +14,7 @@ Expiry is measured in log time, so all nodes agree on when a token expires.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from math import inf
 from typing import Annotated
 
@@ -22,9 +22,10 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._base.types import NodeId, SessionId, pack_position
+from microos._base.types import NodeId, SessionId, is_untrusted, pack_position
+from microos._cluster.admission.credentials import machine_id_of
 from microos._net.handshake import RegisteredMember, is_valid_address
-from microos._security.access import AuditContext
+from microos._security.access import AuditContext, Authorizer
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from microos.raft.entry import CommandStamp
@@ -53,6 +54,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
     """The expiration time, in microseconds of log time."""
     uses: int
     """The number of times that the token can still be used."""
+    client_only: bool = False
 
     def is_valid(self, now: int) -> bool:
         return self.uses > 0 and now < self.expires_at
@@ -76,6 +78,7 @@ class CreateJoinToken(msgspec.Struct, frozen=True, array_like=True, tag=2):
     ttl: _Count
     """Microseconds until the token expires."""
     uses: _Count
+    client_only: bool = False
 
 
 class RegisterMember(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -109,8 +112,20 @@ class RemoveMembers(msgspec.Struct, frozen=True, array_like=True, tag=5):
     nodes: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=limits.REGISTERED_MAX)]
 
 
+class RevokeClient(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Revoke a client's machine and the token that admitted it. It knew none of the keys."""
+
+    about: AuditContext
+    machine_id: NodeId
+
+
 RegistryCommand = (
-    RegisterFirstMember | CreateJoinToken | RegisterMember | RotateTrafficKey | RemoveMembers
+    RegisterFirstMember
+    | CreateJoinToken
+    | RegisterMember
+    | RotateTrafficKey
+    | RemoveMembers
+    | RevokeClient
 )
 
 
@@ -160,10 +175,12 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         """Recent token creations, admissions, revocations and key rotations."""
 
     def remaining(self, without: str = "") -> dict[NodeId, RegisteredMember]:
-        """Return the members that aren't revoked, excluding `without` and its former node IDs."""
+        """Return the members that hold the keys, excluding `without` and its former node IDs."""
         omitted = self.members.get(NodeId(without))
         key = omitted.key if omitted is not None else b""
-        return {n: m for n, m in self.members.items() if not m.revoked and m.key != key}
+        return {
+            n: m for n, m in self.members.items() if not (m.revoked or m.is_client) and m.key != key
+        }
 
     def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
         outcome = super().apply(session, command, stamp)
@@ -198,15 +215,17 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 self.copies[member.node_id] = encrypted_key
             case CreateJoinToken() if not self.members:
                 raise RejectedError("the cluster has no members yet")
-            case CreateJoinToken(about, digest, services, ttl, uses):
+            case CreateJoinToken(about, digest, services, ttl, uses, client_only):
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
                     ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
                     del self.tokens[next(ended, next(iter(self.tokens)))]
-                self.tokens[digest] = JoinTokenRecord(digest, services, now + ttl, uses)
+                self.tokens[digest] = JoinTokenRecord(
+                    digest, services, now + ttl, uses, client_only
+                )
                 self._log(about, "create join token", ", ".join(services))
             case RegisterMember(about, b"", member):
                 former = [m for m in self.members.values() if m.key == member.key]
-                if not former or any(m.revoked for m in former):
+                if not former or any(m.revoked or m.is_client for m in former):
                     raise _denial("unregistered", f"node {member.node_id} is not a member")
                 self._add(msgspec.structs.replace(former[0], node_id=member.node_id), about)
             case RegisterMember():
@@ -214,11 +233,19 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             case RotateTrafficKey():
                 self._rotate(command)
             case RemoveMembers(nodes):
-                remaining = self.remaining()
                 for node_id in nodes:
-                    if remaining.pop(node_id, None) is not None:
+                    if node_id in self.members and not self.members[node_id].revoked:
                         del self.members[node_id]
                         self.copies.pop(node_id, None)
+            case RevokeClient(about, machine_id):
+                client = self.members.get(machine_id)
+                if client is None or not client.is_client:
+                    raise ConflictError(f"{machine_id} is not a client", reason="absent")
+                self.tokens.pop(client.token, None)
+                self.members[machine_id] = msgspec.structs.replace(
+                    client, revoked=_unix_time(about)
+                )
+                self._log(about, "revoke machine", client.name, machine_id)
 
     def _join(self, command: RegisterMember, now: int) -> None:
         digest, member = hashlib.sha256(command.secret).digest(), command.member
@@ -233,6 +260,8 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             raise _denial("token_expired", "the join token has expired")
         if not token.uses:
             raise _denial("token_used", "the join token has already been used")
+        if token.client_only and not member.is_client:
+            raise _denial("client_only", "the join token only admits clients")
         member = msgspec.structs.replace(member, services=token.services, token=digest)
         self._add(member, command.about)
         self.tokens[digest] = msgspec.structs.replace(token, uses=token.uses - 1)
@@ -243,6 +272,10 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             raise _denial("identity", f"node {member.node_id} is registered with a different key")
         if not is_valid_address(member.address):
             raise RejectedError("invalid member address")
+        if is_untrusted(member.node_id) or (
+            member.is_client and member.node_id != machine_id_of(member.key)
+        ):
+            raise _denial("identity", f"{member.node_id} is not a valid ID for this machine")
         member = msgspec.structs.replace(member, since=_unix_time(about), revoked=0)
         current = [*self.members.values(), member]
         while len(current) > limits.REGISTERED_MAX or len(encode(current)) > limits.REGISTERED_SIZE:
@@ -268,13 +301,18 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         else:
             self._log(about, "replace keys")
         for node_id, member in self.members.items():
-            if not (member.revoked or node_id in remaining):
+            if not (member.revoked or member.is_client or node_id in remaining):
                 self.members[node_id] = msgspec.structs.replace(member, revoked=_unix_time(about))
         self.key_number, self.key_time = command.number, _unix_time(about)
         self.copies, self.secrets = command.copies, command.secrets
 
     def _log(self, about: AuditContext, action: str, target: str = "", details: str = "") -> None:
         self.audit.append(about.record(self._revision, action, target, details))
+
+    def view(self, access: Authorizer) -> _RegistryState:
+        return _RegistryState(
+            public_entries(self.members.values()), number=self.key_number, changes=self.changes
+        )
 
     # Snapshots and invariants.
 
@@ -300,6 +338,11 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
         # don't appear in `copies`.
         assert self.copies.keys() <= self.members.keys()
         assert all(token.uses >= 0 for token in self.tokens.values())
+
+
+def public_entries(members: Iterable[RegisteredMember]) -> tuple[RegisteredMember, ...]:
+    """Return what a client needs in order to authenticate its peers."""
+    return tuple(msgspec.structs.replace(member, token=b"") for member in members)
 
 
 def _denial(reason: str, message: str) -> UnauthorizedError:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from microos._base.types import NodeId, SessionId
+from microos._base import limits
+from microos._base.types import NodeId, SessionId, registered_id
 from microos._cluster.runtime import Runtime
-from microos.errors import RejectedError, RemoteProtocolError
+from microos.errors import OverloadedError, RejectedError, RemoteProtocolError, UnauthorizedError
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import LogCommand, decode_command
 from microos.raft.messages import ProposeRequest
@@ -69,6 +70,31 @@ class CommandGuard:
         if is_foreign or (self._on_foreign is not None and not self._may_propose(data, sender)):
             raise RejectedError("the command belongs to another node's session")
         return command
+
+    def check_untrusted(self, command: LogCommand, client: NodeId) -> None:
+        """Raise an error unless an untrusted client stays within its own sessions.
+
+        The command's own session must be known, because future session IDs are easy to predict.
+        """
+        known = self._machines.sessions()
+        owners = [known[SessionId(command.session)].node_id] if command.session else []
+        if not command.machine:
+            match decode_system_command(command.body):
+                case OpenSession(node_id=node_id):
+                    owners.append(node_id)
+                    machine = registered_id(client)
+                    held = sum(registered_id(each.node_id) == machine for each in known.values())
+                    if held >= limits.CLIENT_SESSIONS_MAX:
+                        raise OverloadedError(
+                            f"this machine has reached its limit of {held} sessions; try again "
+                            "later"
+                        )
+                case CloseSession(session) if session in known:
+                    owners.append(known[session].node_id)
+                case _:
+                    owners.clear()
+        if set(owners) != {client}:
+            raise UnauthorizedError("a client may only submit commands in its own sessions")
 
     def _may_propose(self, data: bytes, sender: NodeId) -> bool:
         """Return whether a command's session belongs to the sender or to a client or observer.

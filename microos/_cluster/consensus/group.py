@@ -77,7 +77,7 @@ class MemberGroup:
         )
         self._reads = WeightedSemaphore("consensus.reads", runtime.clock, limits.LOG_REQUESTS_MAX)
         on_foreign = self._foreign_command if local.credentials is not None else None
-        self._guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
+        self.guard = CommandGuard(runtime, machines, on_foreign, parts.members.adverts.lacks_log)
         self.consensus: RaftDriver = self._create_consensus(log)
         self._requests = self.consensus.requests
         self.sessions = sessions or SessionManager(parts, self._requests, machines)
@@ -108,7 +108,7 @@ class MemberGroup:
             raft,
             self.machines,
             storage,
-            self._guard,
+            self.guard,
             send=parts.transport.send_raft,
             send_snapshot=self.snapshots.send,
             on_event=parts.machines.dispatch,
@@ -182,7 +182,7 @@ class MemberGroup:
 
     async def submit_for_another(self, data: bytes, call: IncomingCall) -> bytes:
         """Commit an encoded command that another node has forwarded."""
-        command = self._guard.decode_forwarded(data, call.caller)
+        command = self.guard.decode_forwarded(data, call.caller)
         return await self._requests.submit(command, call.deadline)
 
     def members_changed(self) -> None:

@@ -166,6 +166,10 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
+        self._access = parts.access_control.policy
+        self._view_token = ""
+        """The token for which an untrusted client's current views were computed."""
+        self._stream_token = ""
         self.sessions = sessions or SessionManager(parts, self, self.machines)
         self.sessions.move(self, self.machines)
 
@@ -224,6 +228,11 @@ class ClientGroup:
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
         return may_begin and not self._needs_snapshot and self._local.node_id in members
 
+    @property
+    def _own_token(self) -> str:
+        own = self._access.own
+        return own.token if own is not None and self._local.is_untrusted else ""
+
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
         self._has_ended = True
@@ -251,11 +260,13 @@ class ClientGroup:
             )
         )
 
+        token = self._stream_token = self._own_token
+
         async def call() -> None:
             error: MicroosError | None = None
             try:
                 await self._calls.attempt(
-                    member, FEED, follow, inf, streams=CallerStreams(None, feed)
+                    member, FEED, follow, inf, token=token, streams=CallerStreams(None, feed)
                 )
             except MicroosError as caught:
                 error = caught
@@ -277,7 +288,7 @@ class ClientGroup:
             nursery.start_soon(self._keep_probing, member, feed)
             error: MicroosError | None = None
             try:
-                await self._apply(feed, member)
+                await self._apply(feed, member, token)
             except MicroosError as caught:
                 error = caught
             nursery.cancel_scope.cancel()
@@ -317,7 +328,7 @@ class ClientGroup:
                 self._move_after = self._clock.now() + FAILED_MEMBER_BACKOFF
                 self._following.cancel()
 
-    async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId) -> None:
+    async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId, token: str) -> None:
         chunks: list[bytes] = []
         size = 0
         async for message in feed:
@@ -337,7 +348,7 @@ class ClientGroup:
                     if message.is_last:
                         before = self._cluster, self.machines.epoch
                         if (
-                            not self._needs_snapshot
+                            not (self._needs_snapshot or self._local.is_untrusted)
                             and before == (message.cluster, message.epoch)
                             and message.index <= self.machines.applied
                         ):
@@ -345,17 +356,22 @@ class ClientGroup:
                             continue
                         self.machines.epoch = message.epoch
                         self._needs_snapshot = True
-                        self.machines.restore(chunks)
+                        if self._local.is_untrusted:
+                            events, self._view_token = self.machines.load_views(chunks), token
+                        else:
+                            self.machines.restore(chunks)
+                            events = self.machines.restored()
                         self._needs_snapshot = False
                         chunks, size = [], 0
-                        self._cluster, self._is_pinned = message.cluster, False
+                        self._is_pinned &= self._cluster == message.cluster
+                        self._cluster = message.cluster
                         self._pin_cluster()
                         if before[0] and before != (message.cluster, message.epoch):
                             self.sessions.end()
                         if before[0] not in (b"", message.cluster):
                             self._registry.cluster_replaced()
                         self._has_state.set()
-                        for machine, event in self.machines.restored():
+                        for machine, event in events:
                             self._registry.dispatch(machine, event)
                 case FeedEntries():
                     if self._needs_snapshot:
@@ -506,9 +522,12 @@ class ClientGroup:
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
         """Wait until an entry is visible to local reads. Return False if the deadline expires."""
         following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
-        while self.machines.applied < index:
+        while self.machines.applied < index or self._view_token != self._own_token:
             if self._has_ended:
                 return False
+            if self._stream_token != self._own_token and self.source is not None:
+                self._next_member, self._stream_token = self.source, self._own_token
+                self._following.cancel()  # Restart the stream with the new token.
             with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
                 await self._applied_moved.park()
             if scope.cancelled_caught:

@@ -6,6 +6,7 @@ import msgspec
 
 from microos._cluster.access_control import AccessControl
 from microos._cluster.consensus.machines import MachineRegistry
+from microos._cluster.gateway import ClientGateway
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.telemetry import NodeTelemetry
@@ -21,3 +22,4 @@ class GroupParts(msgspec.Struct, frozen=True):
     transport: NodeTransport
     members: MemberDirectory
     machines: MachineRegistry
+    gateway: ClientGateway

@@ -26,7 +26,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
@@ -83,9 +83,13 @@ class QuorumProbe:
         self.is_departing = False
         self.restarts_voter = False
         """Whether this process will itself restart the only voter, so any outage is temporary."""
-        calls.serve_inline(PING, self._pong)
+        calls.serve_inline(PING, lambda body, sender, responder: self._pong(sender))
+        calls.untrusted_handlers[PING] = self._serve_untrusted
 
-    def _pong(self, body: bytes, sender: NodeId, responder: DeferredResponder) -> bytes:
+    async def _serve_untrusted(self, call: IncomingCall) -> bytes:
+        return self._pong(call.caller)
+
+    def _pong(self, sender: NodeId) -> bytes:
         progress, counts_on = self._log.progress(), self._counts_on(sender)
         return encode(
             QuorumPong(self._calls.handlers.draining, self.is_departing, progress, counts_on)

@@ -102,7 +102,7 @@ class RaftRole:
             from microos._cluster.consensus.streamer import StateStreamer
 
             self._random = local.runtime.random("place")
-            self._streamer = StateStreamer(local, calls, log, parts.machines)
+            self._streamer = StateStreamer(parts, log)
             shutdown.on_stop(lambda deadline: self._streamer.end())
             calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
             calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)

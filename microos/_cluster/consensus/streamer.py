@@ -1,7 +1,8 @@
 """Streams the replicated state to the clients and observers that follow this member.
 
 Each follower (`observer.py`) receives a snapshot, followed by every entry that this member applies.
-Followers also submit their commands and read barriers through this module.
+Followers also submit their commands and read barriers through this module. An untrusted client
+receives its views (`views.py`) in place of snapshots and entries, and its commands are authorized.
 
 A follower that submits one command at a time receives the new entries with each response, which
 saves a stream message and its acknowledgement. The stream skips those entries once the next command
@@ -15,7 +16,7 @@ read barrier from the stream's follower.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from math import inf
 from weakref import ref
 
@@ -25,8 +26,7 @@ import trio
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
-from microos._base.types import Index, NodeId
-from microos._cluster.calls.driver import CallDriver
+from microos._base.types import Index, NodeId, SessionId, is_untrusted
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.feed import (
     BARRIER,
@@ -45,16 +45,19 @@ from microos._cluster.consensus.feed import (
 )
 from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
-from microos._cluster.consensus.machines import MachineRegistry
-from microos._cluster.local_node import LocalNode
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.views import ClientViews
+from microos._security.access import Actor, on_behalf_of
 from microos.errors import (
     OverloadedError,
     RejectedError,
+    UnauthorizedError,
     UnavailableError,
 )
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark, decode_command
 from microos.raft.log import entry_size
+from microos.raft.machine import TypedMachine
 
 FEED_WAIT = 1.0
 """Seconds to delay members-only entries, so that they can be batched with client-visible ones."""
@@ -98,18 +101,20 @@ class _StreamProgress(msgspec.Struct):
 class _SharedSnapshot:
     """A snapshot of the replicated state that is shared between concurrent streams."""
 
-    def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
+    def __init__(self, machines: CompositeMachine, chunks: list[bytes]) -> None:
         self.epoch = machines.epoch
         self.index = machines.applied
-        self.chunks = machines.snapshot(members_only)
+        self.chunks = chunks
 
 
 class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
-    def __init__(
-        self, local: LocalNode, calls: CallDriver, log: ReplicatedLog, machines: MachineRegistry
-    ) -> None:
+    def __init__(self, parts: GroupParts, log: ReplicatedLog) -> None:
+        local, calls, machines = parts.local, parts.transport.calls, parts.machines
+        self._registry = machines
+        self._access = parts.access_control.policy
+        self._gateway = parts.gateway
         self._local = local
         self._clock = local.runtime.clock
         self._log = log
@@ -130,6 +135,14 @@ class StateStreamer:
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(PROBE, self._probe, while_draining=True)
+        self._gateway.serve(COMMIT, self._commit_untrusted)
+        # The feed authenticates its client for every message, and the others return no data.
+        calls.untrusted_handlers |= {
+            FEED: self._feed,
+            VACANCY: self._vacancy,
+            BARRIER: self._barrier,
+            PROBE: self._probe,
+        }
 
     async def end(self) -> None:
         """End all streams, so that the followers fail over to other members."""
@@ -158,6 +171,27 @@ class StateStreamer:
         if not entries or entries[-1].index < index:
             self._flush(group, call.caller)
         return encode(CommitResponse(index, result, entries))
+
+    async def _commit_untrusted(self, call: IncomingCall) -> bytes:
+        data = decode_commit_request(call.body).command
+        command = decode_command(data)
+        session = SessionId(command.session)
+        with on_behalf_of(None):
+            group = await self._log.wait_member(call.deadline)
+            if session and session not in group.machines.sessions():
+                await group.barrier(call.deadline)  # It may have been opened on another member.
+        if session and session not in group.machines.sessions():
+            expired = group.machines.cached_result(session, command.sequence)
+            return encode(CommitResponse(self._flush(group, call.caller), expired or b""))
+        group.guard.check_untrusted(command, call.caller)
+        if command.machine:
+            machine = next((m for m in self._registry.all if m.number == command.machine), None)
+            if not isinstance(machine, TypedMachine):
+                self._access.reject(f"state machine {command.machine}", "it doesn't exist")
+            machine.authorize_encoded(command.body, self._access)
+        with on_behalf_of(None):
+            result = await group.submit_for_another(data, call)
+        return encode(CommitResponse(self._flush(group, call.caller), result))
 
     async def _vacancy(self, call: IncomingCall) -> bytes:
         return encode(self._log.leads() and len(self._streams) < LEADER_STREAMS)
@@ -195,6 +229,9 @@ class StateStreamer:
                 "streams; try another member"
             )
         follow = decode_feed_request(call.body)
+        views = ClientViews(self._registry, self._access) if is_untrusted(call.caller) else None
+        if views is not None and follow.needs_all:
+            raise UnauthorizedError("only members may receive a full snapshot")
         group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
         if follow.needs_all:
             # The joining node's Raft log must include any entries that it previously acknowledged.
@@ -218,8 +255,13 @@ class StateStreamer:
             try:
                 while True:
                     leader = await self._wait_leader(group)
+                    if views is None:
+                        messages = self._next(group, stream.position, leader)
+                    else:
+                        client = await self._gateway.authenticate(call)
+                        messages = self._next_views(group, views, client, leader)
                     stream.wanted = group.machines.applied  # A batch can span several messages.
-                    for message, after in self._next(group, stream.position, leader):
+                    for message, after in messages:
                         await results.send(encode(message))
                         stream.position = after
                     await self._wait_due(group, stream, leader)
@@ -278,6 +320,14 @@ class StateStreamer:
             entries = self._entries_after(group, position)
             yield FeedEntries(leader, entries), entries[-1].index if entries else position
 
+    def _next_views(
+        self, group: MemberGroup, views: ClientViews, client: Actor, leader: NodeId
+    ) -> Iterator[tuple[FeedResponse, Index]]:
+        machines = group.machines
+        snapshot = _SharedSnapshot(machines, views.changes(machines, client))
+        for message in (*self._chunks(snapshot), FeedEntries(leader, ())):
+            yield message, snapshot.index
+
     def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
         log, applied = group.consensus.raft.log, group.machines.applied
         entries = log.slice(Index(position + 1), applied, bytes_max=FEED_BYTES)
@@ -289,7 +339,7 @@ class StateStreamer:
         if term is None:
             raise UnavailableError("this member is waiting for a newer snapshot from the leader")
         mark = SnapshotMark(machines.applied, term, machines.configuration, machines.time)
-        return self._chunks(_SharedSnapshot(machines, ()), mark)
+        return self._chunks(_SharedSnapshot(machines, machines.snapshot()), mark)
 
     def _chunks(
         self, snapshot: _SharedSnapshot, mark: SnapshotMark | None = None
@@ -337,6 +387,6 @@ class StateStreamer:
             or snapshot.epoch != machines.epoch
             or snapshot.index < max(position, first - 1)
         ):
-            snapshot = _SharedSnapshot(machines, self._members_only)
+            snapshot = _SharedSnapshot(machines, machines.snapshot(self._members_only))
             self._snapshot = ref(snapshot)
         return snapshot

@@ -24,7 +24,13 @@ from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.readiness import NodeReadiness
 from microos._cluster.statistics import names_of
-from microos.errors import MicroosError, NoQuorumError, RejectedError, UncertainError
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnauthorizedError,
+    UncertainError,
+)
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import InitialCluster, SnapshotMark
 
@@ -132,6 +138,11 @@ class EpochMonitor:
             NoQuorumError: If a majority doesn't respond in time, or this node has no state yet.
             UnavailableError: If a state machine is members-only and this node has no log replica.
         """
+        if self._parts.local.is_untrusted:
+            raise UnauthorizedError(
+                "a client that joined with a token holds only part of the cluster's state; back up "
+                "a member instead"
+            )
         deadline = self._clock.now() + timeout
         group: MemberGroup | ClientGroup = await self._log.wait_joined(deadline)
         if any(number in self._parts.machines.members_only for number in numbers):

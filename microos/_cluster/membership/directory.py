@@ -16,7 +16,7 @@ from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
 
 if TYPE_CHECKING:
-    from microos._cluster.admission.keys import ClusterKeys
+    from microos._cluster.admission.keys import RegisteredKeys
 
 THROTTLE_ABOVE = 50
 """The cluster size above which membership change notifications are throttled.
@@ -32,7 +32,7 @@ THROTTLE_PER_MEMBER = 0.0002
 class MemberDirectory:
     """The member table. Reading it involves no I/O."""
 
-    def __init__(self, local: LocalNode, gossip: GossipDriver, keys: ClusterKeys | None) -> None:
+    def __init__(self, local: LocalNode, gossip: GossipDriver, keys: RegisteredKeys | None) -> None:
         self._local = local
         self._clock = local.runtime.clock
         self._keys = keys
@@ -119,7 +119,7 @@ class MemberDirectory:
         others = [address for address in added if address != self._local.address]
         # Don't contact seeds during shutdown, because joining would announce this node as alive
         # again.
-        if (others or removed) and not self.is_departing:
+        if (others or removed) and not (self.is_departing or self._local.is_untrusted):
             self.gossip.update(lambda gossip, now: gossip.join(others, now, removed))
 
     def forget(self, node_id: NodeId) -> None:

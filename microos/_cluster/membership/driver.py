@@ -17,11 +17,13 @@ The simulator's `cores` layer runs this class on its event heap (`tests/sim/goss
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
+from operator import attrgetter
 
 import trio
+from msgspec.structs import replace
 
 from microos._base.alarm import Alarm
 from microos._base.callbacks import do_nothing
@@ -37,7 +39,14 @@ from microos._security.keyring import DecryptionError, Keyring
 from microos._storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
-from microos.gossip.members import GossipMember, MemberFile
+from microos.gossip.diagnostics import (
+    MemberDied,
+    MemberJoined,
+    MemberLeft,
+    MemberRefuted,
+    MemberRestarted,
+)
+from microos.gossip.members import GossipMember, MemberFile, MemberState
 from microos.gossip.messages import (
     STATE_KINDS,
     DialCompleted,
@@ -68,7 +77,8 @@ class GossipDriver:
     core: Gossip
     boot: BootId
     label: int
-    udp: UdpSocket
+    udp: UdpSocket | None
+    """None on an untrusted client, whose core only holds its own entry and never joins."""
     links: LinkManager
     keyring: Keyring | None = None
     on_diagnostic: Callable[[object], None]
@@ -81,6 +91,9 @@ class GossipDriver:
         self._counter = 0
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
+        self._gossiped = self.members
+        self._reported: dict[NodeId, GossipMember] = {}
+        """The members that this node learns about by other means than gossip (`report`)."""
         self._by_id: dict[NodeId, GossipMember] = {}
         self._next_change = -inf
         """The earliest time for the next throttled change notification."""
@@ -113,14 +126,15 @@ class GossipDriver:
                     await self._write(remembered.persist)
                 nursery.start_soon(self._save_member_file)
                 nursery.start_soon(self._alarm.run)
-                nursery.start_soon(self._listen)
+                if self.udp is not None:
+                    nursery.start_soon(self._listen, self.udp)
                 self.turn()
         finally:
             self._nursery = None  # Timers in other components may still call `update`.
 
-    async def _listen(self) -> None:
+    async def _listen(self, udp: UdpSocket) -> None:
         while True:
-            for data, source in await self.udp.receive():
+            for data, source in await udp.receive():
                 try:
                     self._datagram(data, source)
                 except Exception as error:
@@ -166,6 +180,7 @@ class GossipDriver:
         packet = pack_datagram(
             self.label, self.boot, self._counter, payload, self.keyring, is_contact=is_contact
         )
+        assert self.udp is not None
         self.udp.send(packet, to)
 
     def _drop(self, source: Address, what: str) -> None:
@@ -193,6 +208,27 @@ class GossipDriver:
         request(self.core, self._clock.now())
         self.turn()
 
+    def report(self, members: Iterable[GossipMember]) -> None:
+        """Replace the members that don't gossip with this node.
+
+        On a trusted node, these are the untrusted clients. On such a client, they are all others.
+        """
+        before, self._reported = self._reported, {}
+        changes: list[object] = []
+        for member in members:
+            old = before.get(member.node_id)
+            if old is not None and old.state is member.state:
+                current = replace(member, since=old.since)
+                self._reported[member.node_id] = old if old == current else current
+                continue
+            self._reported[member.node_id] = replace(member, since=self._clock.now())
+            changes += _transitions(old, member)
+        if self._reported != before:
+            self._gossiped = ()
+            self.turn()
+        for change in changes:
+            self.on_diagnostic(change)
+
     def turn(self) -> None:
         """Wake the core and carry out its effects."""
         if self._nursery is None:
@@ -218,7 +254,7 @@ class GossipDriver:
         if self._is_change_due:
             return
         members = self.core.members()
-        if members is self.members:
+        if members is self._gossiped:
             return
         if len(members) > MANY_MEMBERS:
             now = self._clock.now()
@@ -227,6 +263,15 @@ class GossipDriver:
                 self._clock.call_at(self._next_change, self._publish_later)
                 return
             self._next_change = now + CHANGE_INTERVAL
+        self._gossiped = members
+        if self._reported:
+            names = {member.name for member in members}
+            reported = (
+                # An untrusted client must not be mistaken for the member whose name it has chosen.
+                replace(m, name=m.node_id) if m.is_client and m.name in names else m
+                for m in self._reported.values()
+            )
+            members = tuple(sorted((*members, *reported), key=attrgetter("node_id")))
         self.members = members
         self._by_id = {member.node_id: member for member in members}
         self.on_change()
@@ -257,3 +302,21 @@ class GossipDriver:
             await write_small(self.runtime.disk, "members", encode(remembered))
         except (StorageError, OSError):
             self.runtime.counters["members.not_written"] += 1
+
+
+def _transitions(old: GossipMember | None, new: GossipMember) -> list[object]:
+    """Return the events that gossip would have emitted for a change of state."""
+    was_live = old is not None and old.state <= MemberState.SUSPECT
+    match new.state:
+        case MemberState.DEAD:
+            return [MemberDied(new.node_id, new.boot, new.is_refused)] * was_live
+        case MemberState.LEFT:
+            return [MemberLeft(new.node_id)] * was_live
+        case _ if old is None or old.state is MemberState.LEFT:
+            return [MemberJoined(new.node_id, new.name, new.address)]
+        case _ if was_live:
+            return []
+        case _ if old.boot != new.boot:
+            return [MemberRestarted(new.node_id, old.boot, new.boot)]
+        case _:
+            return [MemberRefuted(new.node_id, old.state)]

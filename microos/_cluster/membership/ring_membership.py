@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
@@ -203,7 +203,7 @@ class RingMembership:
         Only one process can bind an address, so the old process must have exited and its replicas
         are lost.
         """
-        members = self._membership.members
+        members = [m for m in self._membership.members if not is_untrusted(m.node_id)]
         newest = {
             (m.name, m.address): m.incarnation for m in members if m.state is MemberState.ALIVE
         }

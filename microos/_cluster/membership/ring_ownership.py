@@ -26,6 +26,7 @@ from microos._base.codec import Decoder
 from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Revision, SessionId, pack_position
 from microos._cluster.calls.peer import DeferredResponder
+from microos._security.access import Authorizer
 from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
@@ -94,6 +95,9 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
 
     def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         return apply(state, command, revision, self._scores)
+
+    def view(self, access: Authorizer) -> msgspec.Raw:
+        return self.dump()
 
     # Snapshots and invariants.
 

@@ -50,7 +50,7 @@ class SeedResolver:
             if self._members.is_departing:
                 return  # Joining now would announce this node as alive again.
             self._found[seed] = found
-            known = self._addresses()
+            known = self.addresses()
             self._members.update_seeds(
                 [each for each in found if each not in before],
                 [each for each in before if each not in known],
@@ -75,7 +75,7 @@ class SeedResolver:
         """Return the bootstrap acceptors' sorted addresses, or `()` if this node only joins."""
         if self._settings.bootstrap != "seeds" or self._has_single_dns_seed():
             return ()
-        return tuple(sorted(self._addresses()))
+        return tuple(sorted(self.addresses()))
 
     def problems(self, me: Address, name: str, missing: Mapping[Address, JoinOutcome]) -> list[str]:
         """Return a description of each known problem with the seeds.
@@ -97,7 +97,7 @@ class SeedResolver:
 
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return the reasons why these seeds can't bootstrap a cluster."""
-        if self._settings.bootstrap == "join" and self._addresses() == {me}:
+        if self._settings.bootstrap == "join" and self.addresses() == {me}:
             return [f"the only seed ({me}) is this node's own address; add another node as a seed"]
         if self._settings.bootstrap == "seeds" and self._has_single_dns_seed():
             return [
@@ -179,7 +179,8 @@ class SeedResolver:
             )
         return f"waiting for a majority of the seeds {seeds}"
 
-    def _addresses(self) -> set[Address]:
+    def addresses(self) -> set[Address]:
+        """Return all addresses that the seeds have resolved to."""
         return {each for found in self._found.values() for each in found}
 
     def _has_single_dns_seed(self) -> bool:

@@ -58,6 +58,7 @@ class ShutdownSequence:
         self._clock = local.runtime.clock
         self._settings = local.settings
         self._name = local.name
+        self._is_untrusted = local.is_untrusted
         self._emit = partial(telemetry.emit, "node")
         self._transport = transport
         self._members = members
@@ -151,7 +152,9 @@ class ShutdownSequence:
         with self._clock.timeout_at(deadline), self._probe.until_cluster_gone():
             await self._is_spread.wait()
         timeout = self._settings.gossip.leave_timeout
-        if self._settings.client and (self._probe.is_cluster_gone or not self._is_acknowledged):
+        # An untrusted client has announced its departure through the log instead.
+        is_announced = self._is_acknowledged or self._is_untrusted
+        if self._settings.client and (self._probe.is_cluster_gone or not is_announced):
             timeout = min(timeout, UNREACHABLE_CLOSE_TIMEOUT)
         await self._transport.links.bye(timeout)
 

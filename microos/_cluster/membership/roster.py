@@ -1,0 +1,215 @@
+"""The membership of untrusted clients, which can't gossip because they have no traffic key.
+
+    client ── AnnounceClient ─▶ Raft log ─▶ roster ─▶ every trusted node's member table
+           ◀─ long poll: the members that have changed ── any member
+
+A client is alive for as long as the session of its latest announcement. It therefore needs a quorum
+in order to join or change its announcement, but nobody is declared dead while there is no quorum.
+The roster builds each member entry itself, so a client can't claim a role in the ring or the Raft
+group. `untrusted.py` implements the client's side.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.codec import Decoder, encode
+from microos._base.hashing import u64
+from microos._base.types import Address, BootId, Incarnation, NodeId, SessionId, registered_id
+from microos._cluster.calls.driver import CallDriver
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.membership.health import STATE_HEALTH, HealthAdvert
+from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
+from microos._net.handshake import is_valid_address
+from microos._security.access import Authorizer, actor
+from microos.errors import LimitError, RejectedError
+from microos.gossip.members import CLIENT, MEMBERS_MAX, GossipMember, MemberState
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import TypedMachine
+from microos.raft.sessions import CLUSTER_VERSION
+
+NUMBER = 11
+
+MEMBERS = "microos.members"
+"""The endpoint that takes `MemberDigests`, and returns `MemberChanges` once there are any."""
+
+POLL_WAIT = 2.0
+"""Seconds after which a long poll returns even though nothing has changed."""
+
+CHANGES_BYTES = 4 * limits.MIB
+"""The size of the records in one response above which the remaining changes wait for the next."""
+
+TOMBSTONES_MAX = 64
+"""The number of dead and departed clients that stay in the roster."""
+
+_Name = Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
+
+MemberDigests = Annotated[dict[NodeId, int], msgspec.Meta(max_length=MEMBERS_MAX)]
+"""The digest of each member that the client already knows."""
+
+
+class MemberChanges(msgspec.Struct, frozen=True, array_like=True):
+    changed: tuple[tuple[int, GossipMember], ...]
+    """The new and changed members, each with its digest."""
+    removed: tuple[NodeId, ...]
+
+
+class AnnounceClient(msgspec.Struct, frozen=True, array_like=True):
+    """Adds a client to the roster, or replaces its entry."""
+
+    node_id: NodeId
+    boot: BootId
+    name: _Name
+    address: Address
+    zone: _Name
+    record: Annotated[bytes, msgspec.Meta(max_length=limits.RECORD_MAX)]
+    health: HealthAdvert
+    has_left: bool
+
+
+class RosterChanged(msgspec.Struct, frozen=True):
+    """A client has joined, changed, left or died."""
+
+
+_Entry = tuple[SessionId, GossipMember]
+
+_decode_digests: Decoder[dict[NodeId, int]] = Decoder(MemberDigests)
+
+
+class _RosterState(msgspec.Struct, frozen=True, array_like=True):
+    entries: tuple[_Entry, ...] = ()
+
+
+class ClientRoster(TypedMachine[AnnounceClient, None, _RosterState]):
+    """The untrusted clients, each with the session that keeps it alive."""
+
+    number = NUMBER
+    name = "clients"
+
+    def __init__(self) -> None:
+        self._entries: dict[NodeId, _Entry] = {}
+        """The clients, least recently changed first."""
+
+    def members(self) -> list[GossipMember]:
+        return [member for _, member in self._entries.values()]
+
+    def authorize(self, command: AnnounceClient, access: Authorizer) -> None:
+        caller = actor.get()
+        if caller is None or caller.client != command.node_id:
+            access.reject("cluster.announce", "a client may only announce itself")
+
+    def execute(
+        self, command: AnnounceClient, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> None:
+        """Apply an announcement. Cost: O(clients)."""
+        if not is_valid_address(command.address):
+            raise RejectedError("invalid client address")
+        record = b"" if command.has_left else command.record
+        siblings = [
+            len(member.record)
+            for member in self.members()
+            if member.state is MemberState.ALIVE
+            and member.node_id != command.node_id
+            and registered_id(member.node_id) == registered_id(command.node_id)
+        ]
+        if (
+            len(siblings) >= limits.CLIENT_PROCESSES_MAX
+            or sum(siblings) + len(record) > limits.CLIENT_RECORDS_MAX
+        ):
+            raise LimitError(
+                f"a machine may run at most {limits.CLIENT_PROCESSES_MAX} clients, whose services "
+                f"may take {limits.CLIENT_RECORDS_MAX} bytes to describe; admit another machine"
+            )
+        ring = RingAdvert(False, zone=command.zone, cluster_version=CLUSTER_VERSION)
+        health = replace(command.health, failing=())  # It must not discredit other instances.
+        member = GossipMember(
+            command.node_id,
+            command.boot,
+            command.name,
+            command.address,
+            MemberState.LEFT if command.has_left else MemberState.ALIVE,
+            Incarnation(stamp.index),
+            {CLIENT: ""},
+            record,
+            u64(record) if record else 0,
+            ((STATE_RING, encode(ring)), (STATE_HEALTH, encode(health))),
+            since=0.0,
+            score=0,
+        )
+        self._put(session, member)
+        events.append(RosterChanged())
+
+    def on_sessions_ended(
+        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
+    ) -> tuple[object, ...]:
+        dead = [
+            (session, member)
+            for session, member in self._entries.values()
+            if session in sessions and member.state is MemberState.ALIVE
+        ]
+        for session, member in dead:
+            self._put(session, replace(member, state=MemberState.DEAD))
+        return (RosterChanged(),) if dead else ()
+
+    def _put(self, session: SessionId, member: GossipMember) -> None:
+        self._entries.pop(member.node_id, None)
+        self._entries[member.node_id] = session, member
+        tombstones = [m.node_id for m in self.members() if m.state is not MemberState.ALIVE]
+        for node_id in tombstones[:-TOMBSTONES_MAX]:
+            del self._entries[node_id]
+
+    def dump(self) -> _RosterState:
+        return _RosterState(tuple(self._entries.values()))
+
+    def load(self, state: _RosterState) -> None:
+        self._entries = {member.node_id: (session, member) for session, member in state.entries}
+
+    def check(self) -> None:
+        assert sum(m.state is not MemberState.ALIVE for m in self.members()) <= TOMBSTONES_MAX
+
+
+class MemberTableServer:
+    """Serves a trusted node's member table to untrusted clients, which need it for discovery."""
+
+    def __init__(self, clock: Clock, calls: CallDriver, members: MemberDirectory) -> None:
+        self._clock = clock
+        self._members = members
+        self._changed = trio.lowlevel.ParkingLot()
+        self._table: dict[NodeId, tuple[int, GossipMember]] | None = None
+        members.on_change(self._invalidate)
+        calls.untrusted_handlers[MEMBERS] = self._serve
+        calls.handlers.undrained[MEMBERS] = None
+
+    def _invalidate(self) -> None:
+        self._table = None
+        self._changed.unpark_all()
+
+    async def _serve(self, call: IncomingCall) -> bytes:
+        known = _decode_digests(call.body)
+        changes = self._changes(known)
+        with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
+            while not (changes.changed or changes.removed):
+                await self._changed.park()
+                changes = self._changes(known)
+        return encode(changes)
+
+    def _changes(self, known: dict[NodeId, int]) -> MemberChanges:
+        if self._table is None:
+            self._table = {m.node_id: (_digest(m), m) for m in self._members.all()}
+        changed, size = [], 0
+        for node_id, (digest, member) in self._table.items():
+            if known.get(node_id) != digest and size < CHANGES_BYTES:
+                changed.append((digest, member))
+                size += len(member.record)
+        return MemberChanges(tuple(changed), tuple(n for n in known if n not in self._table))
+
+
+def _digest(member: GossipMember) -> int:
+    return u64(encode(replace(member, record=b"", since=0.0, score=0)))

@@ -1,0 +1,211 @@
+"""What an untrusted client does instead of gossiping (see `roster.py`).
+
+Its gossip core never joins and only collects its own announcements, which this module submits to
+the log. The rest of its member table comes from the member that streams its state, because that
+member is known to be in contact with a quorum. Without one, it tries every address that it knows.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import inf, nextafter
+
+import msgspec
+import trio
+
+from microos._base.clock import next_second
+from microos._base.codec import Decoder, encode
+from microos._base.types import Address, NodeId, registered_id
+from microos._cluster.admission.credentials import FILE, REJECTIONS
+from microos._cluster.admission.keys import RegisteredKeys
+from microos._cluster.consensus.log import ReplicatedLog
+from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.quorum_probe import QuorumProbe
+from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.sessions import TTL_MIN_ELECTIONS
+from microos._cluster.membership.health import health_of
+from microos._cluster.membership.roster import (
+    MEMBERS,
+    POLL_WAIT,
+    AnnounceClient,
+    ClientRoster,
+    MemberChanges,
+)
+from microos._cluster.membership.seeds import SeedResolver
+from microos._storage.files import write_small
+from microos.errors import LimitError, MicroosError, StorageError
+from microos.gossip.members import GossipMember
+from microos.rpc.messages import LONG_POLL
+
+PRESENCE_TTL = 6.0
+"""Seconds after which a silent client is declared dead."""
+
+TIMEOUT = 2.0
+"""Seconds to wait for a dial, an announcement, or the response to a long poll that is due."""
+
+DIAL_STAGGER = 0.1
+"""Seconds between the starts of concurrent dials."""
+
+RETRY_DELAY = 0.25
+"""Seconds to wait after a failure."""
+
+_PROBLEMS = REJECTIONS | {"service": "the join token doesn't allow this process's first service"}
+
+_decode_changes: Decoder[MemberChanges] = Decoder(MemberChanges)
+
+
+class ClientProblem(msgspec.Struct, frozen=True):
+    """An untrusted client couldn't announce itself or save its credential. It will retry."""
+
+    _logged_as = ("warning", "client_problem")
+
+    reason: str
+
+
+class UntrustedClient:
+    """Keeps an untrusted client's member table, roster entry and credential file up to date."""
+
+    def __init__(
+        self,
+        parts: GroupParts,
+        keys: RegisteredKeys,
+        log: ReplicatedLog,
+        seeds: SeedResolver,
+        probe: QuorumProbe,
+    ) -> None:
+        self._local = local = parts.local
+        self._clock = local.runtime.clock
+        self._transport = parts.transport
+        self._members = parts.members
+        self._keys = keys
+        self._log = log
+        self._seeds = seeds
+        self._probe = probe
+        self._table: dict[NodeId, tuple[int, GossipMember]] = {}
+        self._source: NodeId | None = None
+        self._changed = trio.Event()
+        self._announcing = trio.Lock()
+        self._announced: AnnounceClient | None = None
+        self._session: NodeSession | None = None
+        self._has_left = False
+        self._saved = keys.credentials
+        self._problem = ""
+        parts.members.on_change(lambda: self._changed.set())
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_members)
+            while True:
+                self._changed = trio.Event()
+                wake_at = next_second(self._clock.now())  # The session may be lost by then.
+                try:
+                    await self._announce()
+                    await self._save()
+                except MicroosError as error:
+                    wake_at = self._clock.now() + RETRY_DELAY
+                    is_lasting = isinstance(error, LimitError | StorageError)
+                    if is_lasting and str(error) != self._problem:
+                        self._problem = str(error)
+                        self._local.runtime.observe("node", ClientProblem(self._problem))
+                with self._clock.timeout_at(wake_at):
+                    await self._changed.wait()
+
+    def on_registry_event(self, event: object) -> None:
+        """Adopt the registered machines, and disconnect from revoked ones."""
+        self._keys.apply_registry()
+        for member in self._keys.members.values():
+            if member.revoked:
+                self._transport.disconnect_revoked(member.node_id)
+        self._changed.set()
+
+    async def leave(self) -> None:
+        """Announce this client's departure, unless the cluster is unreachable."""
+        self._has_left = True
+        with suppress(MicroosError), self._probe.until_cluster_gone():
+            await self._announce()
+
+    async def _announce(self) -> None:
+        async with self._announcing:
+            [me], settings = self._members.gossip.core.members(), self._local.settings
+            health = msgspec.structs.replace(health_of(me), failing=())
+            command = AnnounceClient(
+                me.node_id,
+                me.boot,
+                me.name,
+                me.address,
+                settings.ring.zone,
+                me.record,
+                health,
+                self._has_left,
+            )
+            is_alive = self._session is not None and not self._session.lost
+            if command == self._announced and (is_alive or self._has_left):
+                return
+            ttl = max(PRESENCE_TTL, TTL_MIN_ELECTIONS * settings.raft.election_timeout_max)
+            deadline = self._clock.now() + TIMEOUT
+            sessions = (await self._log.wait_joined(deadline)).sessions
+            self._announced = None  # A timeout leaves the outcome unknown.
+            # Locks share a session by TTL, and would end this one when they no longer need it.
+            self._session = await sessions.get(nextafter(ttl, inf), deadline)
+            await self._log.execute(ClientRoster, command, timeout=TIMEOUT, session=self._session)
+            self._announced = command
+
+    async def _save(self) -> None:
+        """Save the members' keys, so that the next process can find and authenticate them."""
+        credentials = self._keys.credentials
+        if credentials.cluster.changes > self._saved.cluster.changes:
+            async with self._local.open_key_store() as disk:
+                await write_small(disk, FILE, encode(credentials))
+            self._saved = credentials
+
+    async def _follow_members(self) -> None:
+        while True:
+            source = self._log.followed or self._source or await self._find_member()
+            self._source = None
+            if source is not None:
+                with suppress(MicroosError), self._log.until_following_another(source):
+                    await self._poll(source)
+                    self._source = source
+                    continue
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+
+    async def _poll(self, source: NodeId) -> None:
+        known = encode({node_id: digest for node_id, (digest, _) in self._table.items()})
+        deadline = self._clock.now() + POLL_WAIT + TIMEOUT
+        reply = await self._transport.calls.attempt(
+            source, MEMBERS, known, deadline, flags=LONG_POLL
+        )
+        changes = _decode_changes(reply.body)
+        self._table |= {member.node_id: (digest, member) for digest, member in changes.changed}
+        for node_id in changes.removed:
+            self._table.pop(node_id, None)
+        me = self._local.node_id
+        self._members.gossip.report(m for _, m in self._table.values() if m.node_id != me)
+
+    async def _find_member(self) -> NodeId | None:
+        """Dial all known members and seeds, and return the first member that accepts."""
+        await self._seeds.resolve()
+        members = (m.address for _, m in self._table.values() if not m.is_client)
+        machines = self._keys.members.values()
+        registered = (m.address for m in machines if not (m.is_client or m.revoked))
+        addresses = sorted({*self._seeds.addresses(), *members, *registered})
+        found: list[NodeId] = []
+        problems: dict[Address, str] = {}
+
+        async def dial(address: Address) -> None:
+            result = await self._transport.links.dial(address, None, TIMEOUT)
+            node_id = result.node_id
+            if result.outcome == "ok" and node_id and registered_id(node_id) == node_id:
+                found.append(node_id)
+                nursery.cancel_scope.cancel()
+            reason = result.outcome.removeprefix("rejected:")
+            problems[address] = _PROBLEMS.get(reason, f"connection failed ({reason})")
+
+        self._local.runtime.random("members").shuffle(addresses)
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                nursery.start_soon(dial, address)
+                await self._clock.sleep_until(self._clock.now() + DIAL_STAGGER)
+        reasons = (f"{address}: {problem}" for address, problem in sorted(problems.items())[:3])
+        self._keys.admission_error = "" if found else "; ".join(reasons)
+        return found[0] if found else None
