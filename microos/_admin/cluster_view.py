@@ -174,6 +174,8 @@ class ClusterView:
     @classmethod
     async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:
         """Return a view with `traffic`, and record the unresponsive nodes in `caller.missing`."""
+        # The reports may come from the cache, which another caller has filled.
+        caller.access.require_scope("history", "microos:node:read")
         view = cls(caller.node, period)
         cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
         view.traffic = await cache.get(view, caller)

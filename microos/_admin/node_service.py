@@ -34,11 +34,13 @@ def node_service(node: "Node") -> Service:
     @service.rpc(idempotent=True, internal=True)
     async def statistics() -> NodeStatistics:
         """Return the node's state, counters and queue statistics."""
+        node._kernel.access.require_scope("status", "microos:node:read")
         return node.statistics()
 
     @service.rpc(idempotent=True, internal=True)
     async def describe() -> dict[str, dict[str, Any]]:
         """Return the JSON schemas of all listed endpoints in this node's catalog, by service."""
+        node._kernel.access.require_scope("schema", "microos:service:read")
         discovery = node.discovery
         return {
             name: {

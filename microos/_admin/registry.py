@@ -39,10 +39,11 @@ from microos._security.access import (
     ADMIN,
     POLICY_LOAD_TIMEOUT,
     Actor,
+    ActorKind,
     Authorizer,
-    Identity,
     acting_as,
     actor,
+    on_behalf_of,
 )
 from microos.errors import MicroosError, RejectedError
 
@@ -105,6 +106,8 @@ class AdminOperation:
     """
     resource: str = ""
     """The operation's resource name in policy rules. Defaults to `name`."""
+    includes: tuple[str, ...] = ()
+    """Other operations whose results this one contains. The caller must be allowed to run them."""
     scope_for: Callable[[Arguments], str] | None = None
     """A function that overrides `scope` based on a request's unvalidated arguments."""
     anonymous: bool = False
@@ -201,8 +204,8 @@ class AdminOperation:
             RejectedError: If the arguments are invalid.
             MicroosError: Any error that the operation raises.
         """
-        identity = await caller.authorize(self, arguments)
-        previous = actor.set(Actor(identity))
+        who = await caller.authorize(self, arguments)
+        previous = actor.set(who)
         try:
             values = msgspec.structs.asdict(msgspec.convert(arguments, self.arguments))
             if self.check is not None:
@@ -211,7 +214,7 @@ class AdminOperation:
             values |= {
                 name: injected[name] for name in self._signature.parameters.keys() & INJECTED
             }
-            with acting_as(identity):
+            with acting_as(who.identity):
                 for name, short_id in self.short_ids.items():
                     values[name] = await short_id.expand(
                         caller.node, values[name], caller.timeout / 4
@@ -280,18 +283,24 @@ class AdminCaller:
         if self.started is not None:
             await self.started()
 
-    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
-        """Authorize the request and return the caller's identity, or raise `UnauthorizedError`."""
-        access = self.access
+    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Actor:
+        """Authorize the request and return its caller, or raise `UnauthorizedError`."""
         scope = "" if operation.anonymous else operation.required_scope(arguments)
         # Load the current authorization policy first. Otherwise, a node with a stale copy could
         # allow unauthorized policy changes.
-        if scope == ADMIN or (scope and not access.is_known and not operation.before_join):
-            await access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
-        identity, fault = await access.identify(self.token)
-        if scope:
-            access.check_command(operation.resource, identity, scope, token_error=fault)
-        return identity
+        if scope == ADMIN or (scope and not self.access.is_known and not operation.before_join):
+            await self.access.learn(min(self.timeout, POLICY_LOAD_TIMEOUT))
+        return await self._require(operation, scope, "command")
+
+    async def _require(self, operation: AdminOperation, scope: str, kind: ActorKind) -> Actor:
+        """Identify the caller, and check the scope and the rules. Every transport ends up here."""
+        identity, token_error = await self.access.identify(self.token)
+        who = Actor(identity, token_error=token_error, kind=kind if scope else "exempt")
+        with on_behalf_of(who):
+            self.access.require_scope(operation.resource, scope)
+            for included in map(operations().__getitem__, operation.includes):
+                self.access.require_scope(included.resource, included.scope)
+        return who
 
 
 def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], Function]:

@@ -10,10 +10,11 @@ to the client instead.
 
 from __future__ import annotations
 
+from microos._base.types import is_untrusted
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
-from microos._security.access import POLICY_LOAD_TIMEOUT, Actor, Authorizer, on_behalf_of
-from microos.rpc.messages import HandlerResponse
+from microos._security.access import POLICY_LOAD_TIMEOUT, Actor, ActorKind, Authorizer, on_behalf_of
+from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
 
 
 class ClientGateway:
@@ -29,15 +30,17 @@ class ClientGateway:
         Args:
             while_draining: See `CallDriver.serve`.
         """
+        assert endpoint not in self._calls.untrusted_handlers
+        self._calls.untrusted_handlers[endpoint] = self.as_caller(handler)
+
+    def as_caller(self, handler: Handler) -> Handler:
+        """Wrap a handler so that it runs with the sender of each request as the current actor."""
 
         async def authenticated(call: IncomingCall) -> bytes | HandlerResponse:
             with on_behalf_of(await self.authenticate(call)):
                 return await handler(call)
 
-        assert endpoint not in self._calls.untrusted_handlers
-        self._calls.untrusted_handlers[endpoint] = authenticated
-        if while_draining:
-            self._calls.handlers.undrained[endpoint] = None
+        return authenticated
 
     async def authenticate(self, call: IncomingCall) -> Actor:
         """Identify the sender of a request. Long-running handlers repeat this as time passes.
@@ -49,4 +52,9 @@ class ClientGateway:
         if not access.is_known:
             await access.learn(POLICY_LOAD_TIMEOUT)
         identity, token_error = await access.identify(call.token)
-        return Actor(identity, call.source, call.caller, token_error)
+        if is_untrusted(call.caller):
+            return Actor(identity, call.source, call.caller, token_error)
+        kind: ActorKind = "command" if call.flags & COMMAND else "application"
+        return Actor(
+            identity, call.source, "", token_error, "console" if call.flags & CONSOLE else kind
+        )

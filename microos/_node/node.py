@@ -37,6 +37,7 @@ from microos._node.service_host import ServiceHost
 from microos._portal.portal import Portal
 from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._portal.threads import BlockingFrontEnd
+from microos._security.access import ADMIN
 from microos._values import UNTYPED, Codec, codec_of
 from microos.auth._driver import AuthDriver
 from microos.config._config import Config
@@ -720,6 +721,7 @@ class Node(Handle):
         from microos._node.backup import backup  # Imported lazily.
 
         require_seconds("timeout", timeout)
+        self._kernel.access.require_scope("backup", ADMIN)
         log = self._event_log()
         buckets = self.kv._durable.declared
         return await backup(
@@ -752,6 +754,7 @@ class Node(Handle):
         from microos._node.backup import restore  # Imported lazily.
 
         require_seconds("timeout", timeout)
+        self._kernel.access.require_scope("restore", ADMIN)
         await restore(
             self._kernel,
             self._event_log(),

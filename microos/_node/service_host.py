@@ -83,13 +83,26 @@ class ServiceHost:
             services, application=runner, clock=calls.scheduler, middleware=middleware, **options
         )
         traced = {name: self._traced(name, handler) for name, handler in handlers.items()}
-        for name, handler in traced.items():
-            calls.serve(name, handler)
-            calls.untrusted_handlers[name] = handler  # The handler authorizes every caller itself.
+        for service in services:
+            for endpoint in service._endpoints.values():
+                if endpoint.name in traced and not endpoint.is_subscriber:
+                    self._register(calls, service, endpoint, traced[endpoint.name])
         return traced
 
+    def _register(
+        self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler
+    ) -> None:
+        gateway = self._kernel.gateway
+        if service._is_protocol:
+            calls.serve(endpoint.name, gateway.as_caller(handler))
+            gateway.serve(endpoint.name, handler)
+        elif service._is_reserved and not endpoint.public:
+            calls.serve_application(endpoint.name, gateway.as_caller(handler))
+        else:
+            calls.serve_application(endpoint.name, handler)
+
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
-        """Wrap an endpoint that is already being served as a subscriber to messages or events."""
+        """Return the subscriber for a message or event handler. Calls never reach such handlers."""
         from microos.event._transient import MessageSubscriber
 
         second = [parameter.kind for parameter in endpoint.parameters[1:]]

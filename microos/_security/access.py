@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Annotated, Any, Literal, NoReturn
 
@@ -380,17 +380,36 @@ _INTERNAL_PREFIX = re.compile(r"microos[.:]")
 """The prefix of microos's internal data. Its config documents are named `microos:NAME`."""
 
 
+ActorKind = Literal["command", "http", "console", "application", "exempt"]
+"""Determines when a trusted caller needs an admin operation's scope.
+
+| Kind | Caller | Needs the scope |
+|---|---|---|
+| `command` | a client of the control socket | in `enforce` mode |
+| `http` | an account that uses the HTTP API | always |
+| `console` | the holder of the node's HTTP token | has every read scope, and no other |
+| `application` | a process | in `enforce` mode, if it runs a service or has an account |
+| `exempt` | microos, after checking some other credential | never |
+"""
+
+
 class Actor(msgspec.Struct, frozen=True):
-    """The caller on whose behalf an admin operation or an untrusted client's request runs."""
+    """The caller on whose behalf an admin operation or another node's request runs."""
 
     identity: Identity | None
     """None if the caller didn't present a valid token."""
     source: str = ""
     """The calling service. Admin operations have none."""
     client: str = ""
-    """The untrusted client's node ID, or an empty string for an admin operation."""
+    """The node ID of the caller if it is an untrusted client, and otherwise an empty string."""
     token_error: str = ""
     """Why the token is invalid, if one was sent."""
+    kind: ActorKind = "command"
+
+    @property
+    def is_command(self) -> bool:
+        """Whether this is the caller of an admin operation, rather than an application."""
+        return not self.client and self.kind != "application"
 
 
 class acting_as:
@@ -503,6 +522,8 @@ class Authorizer:
         """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
         """This service's own account, if it has one."""
+        self.has_account = False
+        """Whether an account is configured, even if there is currently no token for it."""
         self.known: Callable[[str], Identity | None] = lambda token: None
         """Looks up a token that has already been verified."""
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
@@ -513,6 +534,8 @@ class Authorizer:
         """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
+        self.stream_checks: dict[Callable[[], None], None] = {}
+        """Reauthorize the running streaming calls. Any thread may add and remove entries."""
         self.renewed: Callable[[str, float], Coroutine[Any, Any, str]] = _not_renewed
         """Waits for this service to renew a rejected token.
 
@@ -528,7 +551,7 @@ class Authorizer:
             self._rules, self.policy = rules, CompiledPolicy(rules)
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
-        for callback in self.on_change:
+        for callback in (*self.on_change, *tuple(self.stream_checks)):
             callback()
 
     def actor(self) -> str:
@@ -536,7 +559,7 @@ class Authorizer:
         acting = actor.get()
         if acting is None:
             return self.source
-        return "" if acting.identity is None else acting.identity.name
+        return acting.source if acting.identity is None else acting.identity.name
 
     def require(self, operation: str, name: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform a data operation.
@@ -555,15 +578,60 @@ class Authorizer:
     def require_scope(self, operation: str, scope: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform an admin operation.
 
+        Library methods that do what an admin operation does call this method, so the same scope and
+        the same rules apply however they are reached. An untrusted client needs the scope in every
+        policy mode; for other callers, see `ActorKind`.
+
         Args:
             operation: The operation's name in the policy, such as `account.create`.
-            scope: The scope that it requires. An untrusted client needs it in every policy mode.
+            scope: The scope that it requires.
         """
-        who = actor.get()
-        if who is not None and who.client:
-            self.check_command(
-                operation, who.identity, scope, token_error=who.token_error, over_http=True
+        self._require_scope(operation, scope, self._deny)
+
+    def has_scope(self, operation: str, scope: str) -> bool:
+        """Like `require_scope`, but for optional parts of a result, so nothing is recorded."""
+        denials: list[bool] = []
+        self._require_scope(
+            operation, scope, lambda *_, is_enforced=True: denials.append(is_enforced)
+        )
+        return not any(denials)
+
+    def _require_scope(self, operation: str, scope: str, deny: Callable[..., None]) -> None:
+        who = actor.get() or Actor(self.own, self.source, kind="application")
+        identity, token_error = who.identity, who.token_error
+        is_unconditional = bool(who.client) or who.kind in ("http", "console")
+        if who.kind == "exempt" or (self.mode == "off" and not is_unconditional):
+            return
+        if who.kind == "application" and not (
+            who.source or identity or token_error or (self.has_account and actor.get() is None)
+        ):
+            return  # A trusted process with neither a service nor an account is an operator's tool.
+        if identity is not None and identity.audience:
+            # The service that received this token could otherwise replay it against the cluster.
+            audience = ", ".join(sorted(identity.audience))
+            identity, token_error = None, f"the token is restricted to calls to {audience}"
+        scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
+        if scopes and ADMIN in scopes and operation.startswith("policy."):
+            return  # No rule can lock an administrator out of the policy.
+        resource, is_enforced = COMMAND + operation, self.mode == "enforce"
+        granted = (ADMIN_READ,) if who.kind == "console" else scopes or ()
+        if command_scope(scope, granted) not in granted:
+            reason, is_enforced = (
+                f"the scope {scope!r} is required",
+                is_enforced or is_unconditional,
             )
+            deny(
+                resource, who.source, identity, reason, token_error, scope, is_enforced=is_enforced
+            )
+        elif self.mode != "off":
+            decision = self.policy.decide(resource, who.source, scopes, held=held, scope=scope)
+            if not decision.allowed:
+                deny(resource, who.source, identity, decision.reason, "", is_enforced=is_enforced)
+
+    def exempt(self) -> AbstractContextManager[None]:
+        """Waive the scopes of admin operations in the `with` block. Data rules still apply."""
+        who = actor.get() or Actor(self.own, self.source)
+        return on_behalf_of(msgspec.structs.replace(who, kind="exempt"))
 
     def reject(self, resource: str, reason: str) -> NoReturn:
         """Record and raise a denial that no rule or scope can override."""
@@ -685,40 +753,6 @@ class Authorizer:
                 resource, source, identity, decision.reason, token_error, is_enforced=is_enforced
             )
 
-    def check_command(
-        self,
-        operation: str,
-        identity: Identity | None,
-        scope: str,
-        *,
-        token_error: str = "",
-        over_http: bool = False,
-    ) -> None:
-        """Raise `UnauthorizedError` unless `identity` may run an admin operation.
-
-        An account with the `microos:admin` scope can always edit the policy, so no rule can lock
-        out an administrator.
-
-        Args:
-            scope: The scope that the operation requires in `enforce` mode, unless `ADMIN` is held.
-            token_error: Why the token is invalid, if one was sent.
-            over_http: Require the scope in every mode, because the token is the only credential.
-        """
-        if self.mode == "off" and not over_http:
-            return
-        resource, scopes = COMMAND + operation, frozenset() if identity is None else identity.scopes
-        if ADMIN in scopes and operation.startswith("policy."):
-            return
-        held = command_scope(scope, scopes)
-        if held in scopes:
-            self.check(resource, "", identity, scope=held)
-        else:
-            reason, is_enforced = (
-                f"the scope {scope!r} is required",
-                over_http or self.mode == "enforce",
-            )
-            self._deny(resource, "", identity, reason, token_error, scope, is_enforced=is_enforced)
-
     def _deny(
         self,
         resource: str,
@@ -739,7 +773,9 @@ class Authorizer:
         self._observe(AccessDenied(resource, name, source, token_error or reason, is_enforced))
         if not is_enforced:
             return
-        is_application = "/" in resource and actor.get() is None
+        acting = actor.get()
+        is_command = acting is not None and acting.is_command
+        is_application = "/" in resource and not is_command and not token_error
         if identity is None and not is_application:
             setting = f"set auth.client_id and auth.client_secret for the service {source!r}, or "
             raise UnauthorizedError(

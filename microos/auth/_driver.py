@@ -10,11 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-import msgspec
-
 from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
-from microos._security.access import Identity
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
@@ -22,17 +19,6 @@ from microos.auth._own_token import ServiceToken
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
-
-
-class HttpChangeAuthorized(msgspec.Struct, frozen=True):
-    """An account was authorized to make a change over HTTP."""
-
-    _logged_as = ("info", "change_allowed")
-
-    account: str
-    command: str
-    """The equivalent `microos` command."""
-    target: str
 
 
 class AuthDriver(Handle):
@@ -61,6 +47,7 @@ class AuthDriver(Handle):
         # Authorization rules can't be enforced without a cluster secret.
         is_encrypted = kernel.keyring is not None or kernel.local.is_untrusted
         access.is_known = not is_encrypted or kernel.local.has_state
+        access.has_account = bool(settings.client_id)
         if settings.client_id:
             access.renewed = self.own_token.renewed
         kernel.machines.register(self.log.machine, self._on_event)
@@ -80,26 +67,6 @@ class AuthDriver(Handle):
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
         return tokens.base64url(self._kernel.runtime.entropy(32))
-
-    async def admit(self, token: str, operation: str, scope: str, *, changes: str = "") -> Identity:
-        """Authorize a remote admin operation, and return the identity behind its token.
-
-        Args:
-            scope: The required scope, which is enforced in every policy mode. `microos:admin` is
-                always sufficient.
-            changes: A description of the operation's changes, to be logged with the caller's
-                account name.
-
-        Raises:
-            UnauthorizedError: If the token is invalid (`unauthenticated`) or lacks the scope.
-        """
-        identity = await self.issuer.verify(token)
-        self._access.check_command(operation, identity, scope, over_http=True)
-        if changes:
-            self._kernel.telemetry.emit(
-                "auth", HttpChangeAuthorized(identity.name, operation, changes)
-            )
-        return identity
 
     def _on_event(self, event: object) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""

@@ -244,6 +244,10 @@ class Database:
         """Return all tables with their indexed fields."""
         return self.backend.tables()
 
+    def has_table(self, name: str) -> bool:
+        """Return whether a table exists."""
+        return name in self._tables or name in self.backend.tables()
+
     def _table(self, schema: TableDefinition) -> IndexedFields:
         """Return a table's indexed fields, creating the table and any new fields on first use."""
         known = self._tables.get(schema.name)
@@ -257,10 +261,9 @@ class Database:
         found = tables.get(schema.name)
         if schema.fields is None:
             if found is None:
-                names = ", ".join(tables) or "none"
                 raise RejectedError(
-                    f"table {schema.name!r} does not exist in database {self.name!r} (available "
-                    f"tables: {names})"
+                    f"table {schema.name!r} does not exist in database {self.name!r}; `microos db "
+                    f"list {self.name}` lists the tables"
                 )
             return IndexedFields(schema.name, found)
         known = found or {}

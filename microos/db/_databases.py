@@ -207,6 +207,8 @@ class Databases(Handle):
                 f"invalid database name {name!r}: must be 1 to 60 characters long and contain "
                 "only letters, digits, hyphens and underscores"
             )
+        if name == "microos":
+            raise ValueError("the database name 'microos' is reserved; choose another name")
         if name in self._served:
             raise ValueError(
                 f"this node already serves the database {name!r}; use a different name"
@@ -286,6 +288,7 @@ class Databases(Handle):
         """
         from microos.db._service import Assignments, assignments
 
+        self._kernel.access.require_scope("db.deregister", "microos:db:write")
         instances = self._discovery.instances(f"db.{name}")
         nodes = [instance.name for instance in instances if instance.health != "critical"]
         if nodes:

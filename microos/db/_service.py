@@ -25,9 +25,12 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
+from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
+from microos._security.access import ADMIN_READ, actor
 from microos._telemetry.log_record import safe_str
 from microos.config._config import Config
 from microos.config._value import ConfigValue
@@ -35,7 +38,6 @@ from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
-from microos.db._outbox import SCHEMA as OUTBOX
 from microos.db._outbox import publish_events
 from microos.db._workers import DatabaseThreadPool
 from microos.discovery._discovery import Discovery
@@ -43,14 +45,12 @@ from microos.errors import (
     ConflictError,
     MicroosError,
     RejectedError,
-    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
 from microos.event._events import Events
 from microos.event._record import EventRecord
 from microos.event._topic import check_publishable
-from microos.service._current import current_call
 from microos.service._service import Service
 
 R = TypeVar("R")
@@ -104,6 +104,7 @@ class ServedDatabase:
         self.name = name
         self.service = f"db.{name}"
         self.access = kernel.access
+        self.name_of = kernel.calls.name_of
         self._kernel = kernel
         self._discovery = discovery
         self._config = config
@@ -343,7 +344,13 @@ class DatabaseService(Service):
     """The RPC service that exposes a database. Handlers run in the node's thread."""
 
     _is_reserved = True
+    _is_protocol = True
     _passes_errors_through = True
+
+
+def _is_internal(table: str) -> bool:
+    # Some databases ignore the case of table names.
+    return table.lower().startswith("microos_")
 
 
 def build_database_service(served: ServedDatabase, events: Events) -> Service:
@@ -357,46 +364,62 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
     # record, and `public` because access is authorized per table rather than per endpoint.
     service = DatabaseService(served.service)
 
-    def require(resource: str) -> None:
-        """Raise `UnauthorizedError` unless the caller may access `resource`."""
-        if served.access.guards_data:
-            call = current_call()
-            served.access.check(resource, call.caller, call.identity)
+    access = served.access
 
-    def may_read(table: str) -> bool:
-        try:
-            require(f"db.read/{served.name}.{table}")
-        except UnauthorizedError:
-            return False
-        return True
-
-    def require_write(schema: TableDefinition) -> None:
-        require(f"db.write/{served.name}.{schema.name}")
-        if schema.name == OUTBOX.name:
+    def require(permission: str, operation: str, schema: TableDefinition) -> None:
+        """Raise `UnauthorizedError` unless the caller may read or write a table."""
+        who, table = actor.get(), f"{served.name}.{schema.name}"
+        if who is not None and who.is_command:
+            access.require_scope(f"db.{operation}", f"microos:db:{permission}")
+        if not _is_internal(schema.name):
+            access.require(f"db.{permission}", table)
+        elif permission == "write":
             raise RejectedError(
-                f"table {schema.name!r} is the event outbox and cannot be written to directly; "
-                "use the `publish` argument when writing a record"
+                f"table {schema.name!r} is internal to microos and cannot be written to directly; "
+                "to use the event outbox, pass the `publish` argument when writing a record"
             )
+        else:
+            # The outbox holds the events of every topic.
+            access.require_scope("db.outbox", ADMIN_READ)
+
+    async def query(
+        operation: str,
+        schema: TableDefinition,
+        run: Callable[[Database, TableDefinition], R],
+        empty: R,
+    ) -> R:
+        """Read from a table. Only a caller with write access may create it or add fields to it."""
+        require("read", operation, schema)
+        table = f"{served.name}.{schema.name}"
+        is_writer = not _is_internal(schema.name) and access.may_see("db.write", table)
+        if is_writer or schema.fields is None:
+            return await served.use(lambda database: run(database, schema))
+        stored = TableDefinition(schema.name)
+        return await served.use(
+            lambda database: run(database, stored) if database.has_table(schema.name) else empty
+        )
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def read(schema: TableDefinition, id: Id) -> StoredRow | None:
-        require(f"db.read/{served.name}.{schema.name}")
-        return await served.use(lambda database: database.read(schema, id))
+        return await query("read", schema, partial(Database.read, id=id), None)
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
-        require(f"db.read/{served.name}.{schema.name}")
-        return await served.use(lambda database: database.search(schema, search))
+        run = partial(Database.search, search=search)
+        return await query("search", schema, run, SearchResponse((), ""))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
-        require(f"db.read/{served.name}.{schema.name}")
-        return await served.use(lambda database: database.count(schema, where))
+        return await query("count", schema, partial(Database.count, where=where), 0)
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def tables() -> dict[str, dict[str, FieldKind]]:
         found = await served.use(Database.tables)
-        return {name: dict(fields) for name, fields in found.items() if may_read(name)}
+        return {
+            name: dict(fields)
+            for name, fields in found.items()
+            if access.may_see("db.read", f"{served.name}.{name}")
+        }
 
     # Not marked as idempotent, because a retry could overwrite a later write.
 
@@ -410,10 +433,14 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         ttl: float | None,
         events: list[EventRecord],
     ) -> int:
-        require_write(schema)
+        require("write", "put", schema)
         for event in events:
             check_publishable(event.topic)
-            require(f"event.write/{event.topic}")
+            access.require("event.write", event.topic)
+        who = actor.get()
+        if who is not None and who.client:
+            origin = who.source or served.name_of(NodeId(who.client))
+            events = [replace(event, origin=origin) for event in events]
         version = await served.use(
             lambda database: database.write(schema, id, data, mode, if_version, ttl, events),
             writes=True,
@@ -424,7 +451,7 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
 
     @service.rpc(internal=True, public=True)
     async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:
-        require_write(schema)
+        require("write", "delete", schema)
         await served.use(lambda database: database.delete(schema, id, if_version), writes=True)
 
     @service.check(every=CHECK_INTERVAL, timeout=CHECK_TIMEOUT)

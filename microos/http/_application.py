@@ -333,7 +333,8 @@ def _api(get_node: Callable[[], Any]) -> list[BaseRoute]:
 
     def describe(request: Request) -> RawResponse:
         caller = HttpCaller.from_request(find_node(), _api_request(request))
-        caller.wait_for(caller.authorize(operations()["services"], {}))
+        for name in ("services", "schema"):
+            caller.wait_for(caller.authorize(operations()[name], {}))
         endpoints = caller.wait_for(endpoint_schemas(caller.node))
         url = request.scope["root_path"]
         return json_response(document(exposed, endpoints, caller.node.cluster, url))

@@ -32,7 +32,7 @@ from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments, operations
 from microos._base.codec import DECODE_ERRORS
 from microos._node.node import Node
-from microos._security.access import Identity
+from microos._security.access import Actor
 from microos.errors import ConflictError, RejectedError
 from microos.http import _events as cloudevents
 from microos.http._guard import check_scope
@@ -98,6 +98,17 @@ def bindings() -> list[HttpBinding]:
     return sorted(exposed, key=lambda binding: binding.path)
 
 
+class HttpChangeAuthorized(msgspec.Struct, frozen=True):
+    """An account was authorized to make a change over HTTP."""
+
+    _logged_as = ("info", "change_allowed")
+
+    account: str
+    command: str
+    """The equivalent `microos` command."""
+    target: str
+
+
 class ApiRequest(NamedTuple):
     """An authenticated API request."""
 
@@ -131,15 +142,18 @@ class HttpCaller(AdminCaller):
         caller.headers, caller.path = request.headers, request.path
         return caller
 
-    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Identity | None:
+    async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Actor:
         scope = operation.required_scope(arguments)
         check_scope(self.token, scope)
-        if not self.token:
-            return None
+        if not self.access.is_known:
+            await self.access.learn(self.timeout)
+        who = await self._require(operation, scope, "http" if self.token else "console")
         # Service calls aren't written to the audit log, because their traces already record the
         # calling account.
-        changes = self.path if operation.is_mutation and operation.resource != "call" else ""
-        return await self.node._auth.admit(self.token, operation.resource, scope, changes=changes)
+        if who.identity is not None and operation.is_mutation and operation.resource != "call":
+            change = HttpChangeAuthorized(who.identity.name, operation.resource, self.path)
+            self.node._kernel.telemetry.emit("auth", change)
+        return who
 
     def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
@@ -279,6 +293,7 @@ class OperationEndpoint:
                     self._version_reader,
                     scope=writer.scope,
                     resource=writer.resource,
+                    includes=(),
                     mutates=False,
                 )
                 names = {name: arguments[name] for name in self._binding.path_names}

@@ -9,7 +9,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
-from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos.config._config import Config
@@ -57,7 +57,9 @@ class Logs(Handle):
         self._name = name
         self._levels = LevelOverrides(config, kernel.runtime.clock)
         self._discovery = discovery
-        kernel.calls.serve(LOGS, self._handle_request)
+        self._query = ClusterQuery[list[LogLine]](
+            kernel, LOGS, self._handle_request, list[LogLine], "logs", "microos:log:read"
+        )
 
     async def read(
         self,
@@ -103,9 +105,7 @@ class Logs(Handle):
             targets = {
                 m.node_id for m in members if m.name == node and (not nodes or m.node_id in nodes)
             }
-        responses, missing = await call_all(
-            self._kernel, LOGS, encode(query), list[LogLine], timeout, nodes=targets
-        )
+        responses, missing = await self._query.ask(encode(query), timeout, nodes=targets)
         lines = [
             msgspec.structs.replace(line, node=name)
             for name, found in responses.items()
@@ -135,6 +135,7 @@ class Logs(Handle):
         """
         if level:
             level_number(level)
+        self._kernel.access.require_scope("log.level", "microos:log:write")
         await self._levels.set(logger, level, seconds, timeout)
 
     async def _handle_request(self, call: IncomingCall) -> bytes:

@@ -16,7 +16,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
-from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
@@ -144,7 +144,9 @@ class History(Handle):
         """The names of the outgoing endpoints that are tracked individually."""
         self._cpu = 0.0
         self._started = self._sampled = self._clock.now()
-        kernel.calls.serve(HISTORY, self._handle_request)
+        self._query = ClusterQuery[NodeTraffic](
+            kernel, HISTORY, self._handle_request, NodeTraffic, "history", "microos:node:read"
+        )
         kernel.tasks.on_start(self._run)
 
     async def read(
@@ -167,7 +169,7 @@ class History(Handle):
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
         query = encode(HistoryQuery(period, is_live))
-        reports, missing = await call_all(self._kernel, HISTORY, query, NodeTraffic, timeout)
+        reports, missing = await self._query.ask(query, timeout)
         return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)
 
     async def _run(self) -> None:

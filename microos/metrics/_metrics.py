@@ -18,7 +18,7 @@ from microos._base.codec import Decoder, encode_in_order
 from microos._base.exceptions import error_from_name
 from microos._base.handle import Handle
 from microos._base.types import BootId
-from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.broadcast import ClusterQuery, call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
@@ -29,7 +29,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span_recorder import CANCELLED
 from microos.errors import UnavailableError
-from microos.gossip.members import MemberState
+from microos.gossip.members import GossipMember, MemberState
 from microos.metrics._traffic import service_of
 
 FINAL_REPORT_TIMEOUT = 0.5
@@ -37,6 +37,9 @@ FINAL_REPORT_TIMEOUT = 0.5
 
 METRICS = "microos.metrics"
 """The internal endpoint on which two nodes exchange their `MetricReport` for a metric."""
+
+FINAL_VALUES = "microos.metrics.final"
+"""The internal endpoint on which an untrusted client reports a counter before it exits."""
 
 
 class MetricReport(msgspec.Struct, frozen=True, array_like=True):
@@ -52,6 +55,15 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode_report: Decoder[MetricReport] = Decoder(MetricReport)
+
+
+def _own_values(report: MetricReport, client: GossipMember) -> MetricReport:
+    """Discard what an untrusted client reports about other processes."""
+    return MetricReport(report.name, client.boot, report.family)
+
+
+def _name_only(request: bytes) -> bytes:
+    return encode_in_order(MetricReport(_decode_report(request).name, BootId(1), None))
 
 
 class ClusterMetric(msgspec.Struct, frozen=True):
@@ -157,7 +169,17 @@ class Metrics(Handle):
         self._kernel = kernel
         self._counters: dict[str, dict[BootId, MetricFamily]] = {}
         """The last known counter values, keyed by metric name and then by boot ID."""
-        kernel.calls.serve(METRICS, self._handle_request)
+        self._query = ClusterQuery[MetricReport](
+            kernel,
+            METRICS,
+            self._handle_request,
+            MetricReport,
+            "metrics.cluster",
+            "microos:metrics:read",
+            attribute=_own_values,
+            redact=_name_only,
+        )
+        kernel.gateway.serve(FINAL_VALUES, self._handle_final_values)
         kernel.shutdown.on_leave(self._send_final_values)
 
     async def _measure_delay(self) -> None:
@@ -259,9 +281,9 @@ class Metrics(Handle):
             respond.
         """
         request = encode_in_order(self._report(name))
-        responses, missing = await call_all(self._kernel, METRICS, request, MetricReport, timeout)
+        responses, missing = await self._query.ask(request, timeout)
         for response in responses.values():
-            self._merge_report(response)
+            self._merge_report(msgspec.structs.replace(response, name=name))
         return [response.family for response in responses.values() if response.family], missing
 
     async def _send_final_values(self) -> None:
@@ -269,12 +291,31 @@ class Metrics(Handle):
         with self._kernel.quorum_probe.until_cluster_gone():
             async with trio.open_nursery() as nursery:
                 for name in self._counters:
-                    nursery.start_soon(self._exchange, name, FINAL_REPORT_TIMEOUT)
+                    nursery.start_soon(self._send_final_value, name)
+
+    async def _send_final_value(self, name: str) -> None:
+        kernel, report = self._kernel, encode_in_order(self._report(name))
+        if kernel.local.is_untrusted:
+            members = kernel.members.with_log()
+            await call_all(kernel, FINAL_VALUES, report, None, FINAL_REPORT_TIMEOUT, nodes=members)
+        else:
+            await self._query.collect(report, FINAL_REPORT_TIMEOUT)
+
+    async def _handle_final_values(self, call: IncomingCall) -> bytes:
+        report = _decode_report(call.body)
+        # Ignore counters that nobody has asked for, so that a client can't add any number of them.
+        for client in self._kernel.members.all() if report.name in self._counters else ():
+            if client.node_id == call.caller:
+                self._merge_report(_own_values(report, client))
+        return encode_in_order(None)
 
     async def _handle_request(self, call: IncomingCall) -> bytes:
         request = _decode_report(call.body)
         self._merge_report(request)
-        return encode_in_order(self._report(request.name))
+        report = self._report(request.name)
+        if self._kernel.local.is_untrusted:
+            self._merge_report(report)  # Requests carry no values, so remember the name this way.
+        return encode_in_order(report)
 
     def _report(self, name: str) -> MetricReport:
         families = [

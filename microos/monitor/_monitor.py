@@ -15,7 +15,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread
-from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
@@ -36,7 +36,7 @@ CHECKS = "microos.checks"
 USAGE = "microos.usage"
 """The internal endpoint that returns a node's `ResourceUsage`."""
 
-DENIALS = "microos.refusals"
+DENIALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
 DROPPED = (CANCELLED, "UncertainError")
@@ -209,10 +209,7 @@ class Denial(AccessDenied, frozen=True):
     """The Unix time of the most recent such request."""
 
 
-class _WireDenial(AccessDenied, frozen=True):
-    """An `AccessDenied` event with the field names that nodes of earlier releases expect."""
-
-    reason: str = msgspec.field(name="why")
+_CountedDenials = list[tuple[AccessDenied, tuple[int, float]]]
 
 
 class ClusterDenials(msgspec.Struct, frozen=True):
@@ -259,9 +256,28 @@ class Monitor(Handle):
         self._name = name
         self._discovery = discovery
         self._checks = CheckRunner(kernel, name, checks)
-        kernel.calls.serve(CHECKS, self._handle_checks)
-        kernel.calls.serve(USAGE, self._handle_usage)
-        kernel.calls.serve(DENIALS, self._handle_denials)
+        self._checks_query = ClusterQuery[list[CheckResult]](
+            kernel,
+            CHECKS,
+            self._handle_checks,
+            list[CheckResult],
+            "health",
+            "microos:service:read",
+            attribute=lambda checks, client: [
+                each for each in checks if kernel.members.may_announce(client.node_id, each.service)
+            ],
+        )
+        self._usage_query = ClusterQuery[ResourceUsage](
+            kernel, USAGE, self._handle_usage, ResourceUsage, "status", "microos:node:read"
+        )
+        self._denials_query = ClusterQuery[_CountedDenials](
+            kernel,
+            DENIALS,
+            self._handle_denials,
+            _CountedDenials,
+            "policy.denials",
+            "microos:policy:read",
+        )
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -303,9 +319,7 @@ class Monitor(Handle):
             ValueError: If no node hosts `service`.
         """
         nodes = nodes_serving(self._discovery, service)
-        responses, missing = await call_all(
-            self._kernel, CHECKS, b"", list[CheckResult], timeout, nodes=nodes
-        )
+        responses, missing = await self._checks_query.ask(b"", timeout, nodes=nodes)
         checks = [
             msgspec.structs.replace(result, node=name)
             for name, results in responses.items()
@@ -322,7 +336,7 @@ class Monitor(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
-        responses, missing = await call_all(self._kernel, USAGE, b"", ResourceUsage, timeout)
+        responses, missing = await self._usage_query.ask(b"", timeout)
         nodes = [msgspec.structs.replace(responses[name], node=name) for name in sorted(responses)]
         return ClusterUsage(nodes, missing)
 
@@ -333,9 +347,7 @@ class Monitor(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
-        responses, missing = await call_all(
-            self._kernel, DENIALS, b"", list[tuple[_WireDenial, tuple[int, float]]], timeout
-        )
+        responses, missing = await self._denials_query.ask(b"", timeout)
         counts: Counter[AccessDenied] = Counter()
         times: dict[AccessDenied, float] = {}
         for found in responses.values():
@@ -373,12 +385,7 @@ class Monitor(Handle):
         return encode(self._checks.results())
 
     async def _handle_denials(self, call: IncomingCall) -> bytes:
-        return encode(
-            [
-                (_WireDenial(*msgspec.structs.astuple(denied)), occurrences)
-                for denied, occurrences in self._kernel.access_control.denials.items()
-            ]
-        )
+        return encode(list(self._kernel.access_control.denials.items()))
 
     async def _handle_usage(self, call: IncomingCall) -> bytes:
         kernel, free, size = self._kernel, 0.0, 0.0
@@ -405,6 +412,8 @@ class Monitor(Handle):
         time between successful probes on a healthy link.
         """
         kernel = self._kernel
+        if kernel.local.is_untrusted:
+            return ()  # It doesn't probe anyone.
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
         living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in heard]
         silence = (3 * len(living) + GRACE_PERIODS) * kernel.settings.gossip.probe_interval

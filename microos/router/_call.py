@@ -27,7 +27,7 @@ from microos._base import shared_state
 from microos._base.handle import Executor, run_inline
 from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
-from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter
+from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._security.access import Authorizer, actor
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder
@@ -44,7 +44,7 @@ from microos.router._middleware import (
 from microos.router._retry import RetryState, lacks_endpoint, never_started
 from microos.router._selection import InstanceSelector
 from microos.router._view import EndpointView, RoutedAttempt
-from microos.rpc.messages import COMMAND, ResponseFrame
+from microos.rpc.messages import ResponseFrame
 from microos.rpc.metadata import Metadata
 
 
@@ -147,7 +147,7 @@ class CallDispatcher:
             call._only, call._streams = only, streams
         call._token = self._access.token_for(call.service)
         # Flag admin commands so that they don't inherit the permissions of this node's service.
-        call._flags = contract.flags if actor.get() is None else contract.flags | COMMAND
+        call._flags = contract.flags if actor.get() is None else contract.flags | command_flags()
         endpoint.calls += 1
         endpoint.in_progress += 1
         failure: BaseException | None = None

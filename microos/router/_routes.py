@@ -128,6 +128,7 @@ class Routes(Handle):
             UncertainError: If the change may or may not have been committed.
         """
         require_str("service", service)
+        self._kernel.access.require_scope("route", "microos:route:write")
         _, has_conditions, conditions = service.partition("@")
         if has_conditions and not all("=" in condition for condition in conditions.split(",")):
             raise ValueError(

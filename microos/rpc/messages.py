@@ -109,6 +109,12 @@ LONG_POLL = 16
 
 STREAMS = RETURNS_ITEMS | TAKES_ITEMS
 
+APPLICATION = 32
+"""Marks a call that an application or an operator made, which can only reach a service."""
+
+CONSOLE = 64
+"""Marks a `COMMAND` call whose caller presented the node's HTTP token instead of an account's."""
+
 DEPTH_SHIFT = 8
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 

@@ -25,7 +25,7 @@ from microos._values import UNTYPED, InvalidValueError, codec_of
 from microos._values.writer import Format
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
-from microos.rpc.messages import JSON, RETURNS_ITEMS, TAKES_ITEMS
+from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import _types as types
 from microos.service._protection import RateLimit
 
@@ -71,7 +71,7 @@ class TypedContract:
             positive.
     """
 
-    flags = 0
+    flags = APPLICATION
 
     def __init__(
         self,
@@ -174,6 +174,9 @@ class Endpoint(TypedContract):
         TypeError: If the function isn't a valid handler.
         ValueError: If the name is too long or the timeout isn't positive.
     """
+
+    is_subscriber = False
+    """Whether the handler receives messages or events instead of calls."""
 
     def __init__(
         self,
@@ -368,7 +371,7 @@ class JsonContract(msgspec.Struct, frozen=True):
     yields: bool
     timeout: float | None = None
 
-    flags = JSON
+    flags = APPLICATION | JSON
     returns = bytes
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:

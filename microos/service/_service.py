@@ -61,6 +61,8 @@ L = TypeVar("L", bound=Callable[..., Any])
 class _SubscriberEndpoint(Endpoint):
     """The endpoint for a message or event handler, whose return value is ignored."""
 
+    is_subscriber = True
+
     def __init__(self, service: str, handler: Callable[..., Any], timeout: float) -> None:
         super().__init__(service, handler, internal=True, timeout=timeout)
         # The event envelope and its payload are passed separately, so decode `Event[Order]` as a
@@ -117,6 +119,8 @@ class Service:
     _is_reserved = False
     """Whether this is one of microos's internal services."""
 
+    _is_protocol = False
+    """Whether only microos itself may call the endpoints, whose handlers authorize the actor."""
     _passes_errors_through = False
     """Whether microos errors raised by handlers reach the caller unchanged. This is safe only for
     internal services whose handlers never raise `UnavailableError` after causing a side effect.

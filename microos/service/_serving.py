@@ -31,6 +31,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from inspect import iscoroutinefunction
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -60,7 +61,7 @@ from microos.errors import (
 from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
-from microos.rpc.messages import JSON, HandlerResponse
+from microos.rpc.messages import JSON, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._endpoint import Endpoint
@@ -321,20 +322,37 @@ def _bind(
         body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
         return body
 
-    async def run_while_valid(call: Call, incoming: IncomingCall, identity: Identity) -> bytes:
-        """Serve a streaming call, cancelling it if its token expires or is revoked."""
-        left = identity.expires + LEEWAY - clock.wall()
+    async def run_while_allowed(call: Call, incoming: IncomingCall) -> bytes:
+        """Serve a streaming call until its token expires or is revoked, or a rule denies it."""
+        identity = call.identity
+        message = f"{name}: the token has expired or was revoked; retry with a new token"
+        denial = UnauthorizedError(message, reason="unauthenticated")
+
+        def reauthorize() -> None:
+            nonlocal denial
+            try:
+                access.check(
+                    name, call.caller, identity, scope=endpoint.scope, public=endpoint.public
+                )
+            except UnauthorizedError as error:
+                denial = error
+                abort()
+
+        left = inf if identity is None else identity.expires + LEEWAY - clock.wall()
         with clock.timeout_at(clock.now() + left) as scope:
             abort = partial(clock.call_threadsafe, scope.cancel)
-            access.streams[abort] = token = identity.token
+            access.stream_checks[reauthorize] = None
             try:
+                if identity is None:
+                    return await run_in_steps(call, incoming)
+                access.streams[abort] = token = identity.token
                 # The node's thread may have revoked the token since the call was admitted.
                 if access.known(token) or (await clock.in_node(access.identify(token)))[0]:
                     return await run_in_steps(call, incoming)
             finally:
-                del access.streams[abort]
-        message = f"{name}: the token has expired or was revoked; retry with a new token"
-        raise mark_as_request_error(UnauthorizedError(message, reason="unauthenticated"))
+                del access.stream_checks[reauthorize]
+                access.streams.pop(abort, None)
+        raise mark_as_request_error(denial)
 
     async def respond(incoming: IncomingCall) -> bytes | HandlerResponse:
         identity = None
@@ -360,11 +378,11 @@ def _bind(
         )
         with call_context(outer_node, call):
             try:
-                if incoming.flags or has_streams:
+                if incoming.flags & STREAMS or has_streams:
                     endpoint.check_streams(incoming.flags)
-                if identity is not None and has_streams:
-                    body = await run_while_valid(call, incoming, identity)
-                elif has_streams or chain is not None:
+                if has_streams:
+                    body = await run_while_allowed(call, incoming)
+                elif chain is not None:
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)

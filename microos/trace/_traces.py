@@ -15,9 +15,10 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -25,17 +26,18 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._base.types import NodeId
-from microos._cluster.calls.broadcast import call_all
+from microos._cluster.calls.broadcast import ClusterQuery, ask_member, call_all, relayed_timeout
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
+from microos._security.access import ADMIN, on_behalf_of
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
 from microos._telemetry.span_recorder import INTERNAL, OpenSpan
-from microos.errors import MicroosError
-from microos.gossip.members import MemberState
+from microos.errors import MicroosError, UnavailableError
+from microos.gossip.members import GossipMember, MemberState
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import TraceSettings
 
@@ -62,6 +64,11 @@ MATCH_ENDPOINT = "microos.traces.match"
 
 FORGET = "microos.traces.forget"
 """The internal endpoint that deletes a trace from a node's memory."""
+
+READ, DELETE = "microos.traces.read", "microos.traces.delete"
+"""The internal endpoints on which a member reads or deletes a trace for an untrusted client."""
+
+READ_SCOPE = "microos:trace:read"
 
 BATCH_SIZE = 20
 """The number of traces whose spans are collected in a single request."""
@@ -185,12 +192,15 @@ class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
+Reported = TypeVar("Reported", Span, TraceSummary)
+
 _Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _decode_id: Decoder[str] = Decoder(_Id)
 _decode_prefix: Decoder[str] = Decoder(str)
 _decode_ids: Decoder[list[str]] = Decoder(list[_Id])
 _decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[_Id, list[Span]])
 _decode_summary: Decoder[TraceSummary] = Decoder(TraceSummary)
+_decode_trace: Decoder[Trace] = Decoder(Trace)
 _decode_query: Decoder[TraceQuery] = Decoder(TraceQuery)
 
 
@@ -228,9 +238,31 @@ class Traces(Handle):
         """The search index of stored traces, oldest first."""
         self._exporters: Sequence[TraceExporter] = ()
         """Exporters that receive every trace that this node stores."""
-        kernel.calls.serve(SPANS, self._handle_spans)
-        kernel.calls.serve(SEARCH, self._handle_search)
-        kernel.calls.serve(MATCH_ENDPOINT, self._serve_match)
+        self._spans_query = ClusterQuery[list[Span]](
+            kernel,
+            SPANS,
+            self._handle_spans,
+            list[Span],
+            "trace",
+            READ_SCOPE,
+            attribute=self._attribute,
+        )
+        self._search_query = ClusterQuery[list[TraceSummary]](
+            kernel,
+            SEARCH,
+            self._handle_search,
+            list[TraceSummary],
+            "traces",
+            READ_SCOPE,
+            attribute=self._attribute_summaries,
+        )
+        self._match_query = ClusterQuery[list[str]](
+            kernel, MATCH_ENDPOINT, self._serve_match, list[_Id], "trace", READ_SCOPE
+        )
+        if not kernel.settings.client:
+            kernel.gateway.serve(KEEP, self._store_for_client)
+            kernel.gateway.serve(READ, self._read_for_client)
+            kernel.gateway.serve(DELETE, self._delete_for_client)
         kernel.calls.serve(FORGET, self._handle_delete)
         kernel.calls.serve_inline(KEEP, self._handle_store)
         kernel.calls.serve_inline(LIST, self._handle_index)
@@ -266,10 +298,14 @@ class Traces(Handle):
             NoQuorumError, UncertainError: If the stored spans can't be read.
         """
         _check_id(id)
+        self._spans_query.authorize()
+        if self._kernel.local.is_untrusted:
+            return _decode_trace(await ask_member(self._kernel, READ, encode(id), 2 * timeout))
         with self._recorder.span(INTERNAL, "read"):
             spans, missing = await self._collect([id], timeout)
-            stored = await self._bucket.get(id, timeout=timeout) or []
-        return Trace(id, _merge_spans(stored, spans), missing)
+            with on_behalf_of(None):
+                stored = await self._bucket.get(id, timeout=timeout) or []
+        return Trace(id, _merge_spans(stored, (s for s in spans if s.trace == id)), missing)
 
     async def search(
         self,
@@ -305,9 +341,7 @@ class Traces(Handle):
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be between 1 and {limits.TRACE_RESULTS_MAX}, got {limit}")
         query = TraceQuery(service, text, failed, slower, since, until, limit)
-        responses, missing = await call_all(
-            self._kernel, SEARCH, encode(query), list[TraceSummary], timeout
-        )
+        responses, missing = await self._search_query.ask(encode(query), timeout)
         found: dict[str, TraceSummary] = {}
         for trace in (trace for traces in responses.values() for trace in traces):
             known = found.get(trace.id, trace)
@@ -333,8 +367,12 @@ class Traces(Handle):
             UncertainError: If it is unknown whether the stored trace was deleted.
         """
         _check_id(id)
+        self._kernel.access.require_scope("trace.delete", ADMIN)
+        if self._kernel.local.is_untrusted:
+            await ask_member(self._kernel, DELETE, encode(id), 2 * timeout)
+            return
         await call_all(self._kernel, FORGET, encode(id), None, timeout)
-        with self._recorder.span(INTERNAL, "delete"):
+        with self._recorder.span(INTERNAL, "delete"), on_behalf_of(None):
             await self._bucket.delete(id, timeout=timeout)
 
     async def _handle_delete(self, call: IncomingCall) -> bytes:
@@ -345,9 +383,7 @@ class Traces(Handle):
 
     async def _ids_with_prefix(self, prefix: str, timeout: float) -> list[str]:
         """Return the IDs of the traces, stored or still in memory, that start with `prefix`."""
-        responses, _ = await call_all(
-            self._kernel, MATCH_ENDPOINT, encode(prefix), list[str], timeout
-        )
+        responses, _ = await self._match_query.ask(encode(prefix), timeout)
         return sorted({id for ids in responses.values() for id in ids})
 
     async def _serve_match(self, call: IncomingCall) -> bytes:
@@ -356,7 +392,7 @@ class Traces(Handle):
         return encode([id for id in known if id.startswith(prefix)][: limits.TRACE_RESULTS_MAX])
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
-        responses, missing = await call_all(self._kernel, SPANS, encode(ids), list[Span], timeout)
+        responses, missing = await self._spans_query.collect(encode(ids), timeout)
         return [span for spans in responses.values() for span in spans], missing
 
     async def _handle_spans(self, call: IncomingCall) -> bytes:
@@ -374,6 +410,39 @@ class Traces(Handle):
         newest = sorted(found.values(), key=lambda trace: trace.time, reverse=True)
         return encode(newest[: query.limit])
 
+    # Untrusted clients.
+
+    async def _read_for_client(self, call: IncomingCall) -> bytes:
+        timeout = relayed_timeout(self._kernel, call) / 2
+        return encode(await self.read(_decode_id(call.body), timeout=timeout))
+
+    async def _delete_for_client(self, call: IncomingCall) -> bytes:
+        await self.delete(_decode_id(call.body), timeout=relayed_timeout(self._kernel, call) / 2)
+        return b""
+
+    async def _store_for_client(self, call: IncomingCall) -> bytes:
+        """Accept a client's own spans, which needs no scope."""
+        for client in self._kernel.members.all():
+            if client.node_id == call.caller:
+                for id, spans in _decode_keep(call.body).items():
+                    self._schedule(id, self._attribute([s for s in spans if s.trace == id], client))
+                return b""
+        raise UnavailableError("this member doesn't know the client yet; retry shortly")
+
+    def _attribute(self, found: list[Reported], client: GossipMember) -> list[Reported]:
+        """Label spans or summaries with the client's real name, and a service that it may run."""
+        may_run = partial(self._kernel.members.may_announce, client.node_id)
+        return [
+            replace(each, node=client.name, service=each.service if may_run(each.service) else "")
+            for each in found
+        ]
+
+    def _attribute_summaries(
+        self, found: list[TraceSummary], client: GossipMember
+    ) -> list[TraceSummary]:
+        # A span count would mark the summary as that of a stored trace, which takes precedence.
+        return [replace(each, spans=0) for each in self._attribute(found, client)]
+
     # Storing.
 
     async def _run(self) -> None:
@@ -384,7 +453,7 @@ class Traces(Handle):
 
     async def _store_retained(self) -> None:
         """Once a second, forward retained traces to their replica owners and store due traces."""
-        has_index = False
+        has_index = self._kernel.local.is_untrusted  # It may not read traces, so it indexes none.
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
@@ -437,18 +506,20 @@ class Traces(Handle):
                     await self._kernel.calls.attempt(node_id, KEEP, encode(traces), deadline)
 
     def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        at = self._clock.now() + SETTLE_DELAY
         for id, spans in _decode_keep(body).items():
-            if id in self._due or len(self._due) < limits.TRACES_WAITING:
-                self._due.setdefault(id, at)
-                sent = self._sent.setdefault(id, [])
-                sent.extend(spans[: max(0, limits.TRACE_SPANS_MAX - len(sent))])
+            self._schedule(id, spans)
         return b""
+
+    def _schedule(self, id: str, spans: list[Span]) -> None:
+        if id in self._due or len(self._due) < limits.TRACES_WAITING:
+            self._due.setdefault(id, self._clock.now() + SETTLE_DELAY)
+            sent = self._sent.setdefault(id, [])
+            sent.extend(spans[: max(0, limits.TRACE_SPANS_MAX - len(sent))])
 
     async def _backfill_index(self) -> None:
         """Rebuild the in-memory search index after a restart by querying the other nodes."""
         query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
-        responses, _ = await call_all(self._kernel, SEARCH, query, list[TraceSummary], TIMEOUT)
+        responses, _ = await self._search_query.collect(query, TIMEOUT)
         for trace in sorted(
             (trace for traces in responses.values() for trace in traces if trace.spans),
             key=lambda trace: trace.time,
@@ -475,9 +546,9 @@ class Traces(Handle):
             if merged:
                 first = next((span for span in merged if not span.parent), merged[0])
                 self._announce(_summary(first, merged))
-                known = {span.id for span in stored}
+                known = {(span.node, span.id) for span in stored}
                 for exporter in self._exporters:
-                    exporter.put([span for span in merged if span.id not in known])
+                    exporter.put([span for span in merged if (span.node, span.id) not in known])
 
     def _schedule_retry(self, id: str, spans: list[Span]) -> None:
         """Schedule another attempt to store a trace, or drop it if `RETRY_WINDOW` has elapsed."""
@@ -505,16 +576,24 @@ class Traces(Handle):
 
 def _merge_spans(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:
     """Return the spans deduplicated and sorted by start time."""
-    spans = {span.id: span for span in (*found, *stored)}
+    # Include the node in the key, so that one node can't replace another's span by reusing its ID.
+    spans = {(span.node, span.id): span for span in (*found, *stored)}
     return sorted(spans.values(), key=lambda span: span.time)
 
 
 def _trim_spans(spans: list[Span]) -> list[Span]:
-    """Trim a trace to the storage limits, preferring failed spans and then earlier ones."""
+    """Trim a trace to the storage limits, preferring failed spans and then earlier ones.
+
+    The node that takes up the most space loses spans first, so that it can't displace the others.
+    """
     while len(spans) > limits.TRACE_SPANS_MAX or len(encode(spans)) > limits.KV_VALUE_MAX:
-        important = sorted(spans, key=lambda span: (not span.error, bool(span.parent), span.time))
-        retained = important[: min(limits.TRACE_SPANS_MAX, len(spans) // 2)]
-        spans = sorted(retained, key=lambda span: span.time)
+        by_node: dict[str, list[Span]] = {}
+        for span in spans:
+            by_node.setdefault(span.node, []).append(span)
+        largest = max(by_node.values(), key=lambda own: len(encode(own)))
+        largest.sort(key=lambda span: (not span.error, bool(span.parent), span.time))
+        del largest[min(limits.TRACE_SPANS_MAX, len(largest) // 2) :]
+        spans = sorted((s for own in by_node.values() for s in own), key=lambda span: span.time)
     return spans
 
 

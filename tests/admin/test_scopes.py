@@ -12,10 +12,12 @@ from microos._base.clock import SystemClock
 from microos._security.access import (
     ADMIN,
     PLATFORM_SCOPES,
+    Actor,
     Authorizer,
     Identity,
     check_scope_name,
     command_scope,
+    on_behalf_of,
 )
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE
@@ -52,10 +54,9 @@ def test_the_scopes_of_an_application_grant_no_operation() -> None:
     for each in operations().values():
         if each.scope:
             assert each.scope in PLATFORM_SCOPES
-            with pytest.raises(UnauthorizedError):
-                access.check_command(
-                    each.resource, Identity("ann", lookalikes), each.scope, over_http=True
-                )
+            ann = Actor(Identity("ann", lookalikes), kind="http")
+            with on_behalf_of(ann), pytest.raises(UnauthorizedError):
+                access.require_scope(each.resource, each.scope)
 
 
 def test_a_misspelled_platform_scope_is_rejected() -> None:

@@ -21,6 +21,7 @@ from microos._security.access import (
     Rule,
     acting_as,
     actor,
+    on_behalf_of,
 )
 from microos.errors import UnauthorizedError
 
@@ -137,10 +138,11 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
     access.replace([deny("microos.*", priority=9)], "enforce")
     admin = Identity("root", frozenset({ADMIN}))
 
-    access.check_command("policy.remove", admin, ADMIN)
+    with on_behalf_of(Actor(admin)):
+        access.require_scope("policy.remove", ADMIN)
     for identity, operation in ((admin, "kv.get"), (ANN, "policy.remove")):
-        with pytest.raises(UnauthorizedError):
-            access.check_command(operation, identity, ADMIN)
+        with on_behalf_of(Actor(identity)), pytest.raises(UnauthorizedError):
+            access.require_scope(operation, ADMIN)
 
 
 def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:

@@ -318,7 +318,7 @@ def test_values_must_have_the_type_of_their_field(database: Database) -> None:
         )
     with pytest.raises(RejectedError, match="the field 'n' is stored as integer"):
         database.read(TableDefinition("kinds", {"n": "text"}), "a")
-    with pytest.raises(RejectedError, match=r"'kind' does not exist .*available tables: .*kinds"):
+    with pytest.raises(RejectedError, match=r"'kind' does not exist .*`microos db list "):
         database.read(TableDefinition("kind"), "a")
     for other in (TableDefinition("Kinds", {}), TableDefinition("kinds", {"S": "text"})):
         with pytest.raises(RejectedError, match="must differ by more than case"):

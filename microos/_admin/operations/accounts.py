@@ -217,7 +217,8 @@ async def recover(
     Example:
         microos account recover ann --secret-file secret
     """
-    actor.set(Actor(Identity("(cluster secret)", frozenset())))  # For the audit log.
+    # The name is for the audit log.
+    actor.set(Actor(Identity("(cluster secret)", frozenset()), kind="exempt"))
     return AccountSecret(name, await node.auth.accounts.recover(name, proof, timeout=timeout))
 
 

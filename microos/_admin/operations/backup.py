@@ -6,12 +6,13 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from microos._admin.output import Acknowledged
 from microos._admin.parameters import HIDDEN
 from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
-from microos._security.access import ADMIN
+from microos._security.access import ADMIN, actor, on_behalf_of
 from microos.errors import LimitError
 
 if TYPE_CHECKING:
@@ -21,9 +22,8 @@ if TYPE_CHECKING:
 @operation(
     "backup",
     scope=ADMIN,
-    # Stale backups don't require an access token, because they are intended for clusters that have
-    # lost quorum and can't issue tokens. The client has already authenticated, either with the
-    # cluster secret or as the OS user that runs the node.
+    # A stale backup must be possible without a quorum, when no token can be issued. The client has
+    # already authenticated, either with the cluster secret or as the OS user that runs the node.
     scope_for=lambda given: "" if given.get("stale") is True else ADMIN,
     mutates=False,
     binary=True,
@@ -44,7 +44,11 @@ async def backup(
     Example:
         microos backup /backups/monday
     """
-    data = await node.backup(events=events, stale=stale, timeout=timeout)
+    who = actor.get()
+    if who is not None and node.statistics().leader:
+        who = replace(who, kind="command")  # The cluster can issue tokens, so require one.
+    with on_behalf_of(who):
+        data = await node.backup(events=events, stale=stale, timeout=timeout)
     for start in range(0, len(data), limits.MIB):
         yield data[start : start + limits.MIB]
 

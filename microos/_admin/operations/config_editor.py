@@ -54,7 +54,8 @@ class DocumentValidation(Struct):
     "config.documents",
     "GET /config",
     scope="microos:config:read",
-    resource="config.history",
+    resource="config.list",
+    includes=("config.audit",),
     local=True,
 )
 async def list_documents(node: Node) -> list[DocumentSummary]:
@@ -73,7 +74,8 @@ async def list_documents(node: Node) -> list[DocumentSummary]:
     "config.document",
     "GET /config/{path}",
     scope="microos:config:read",
-    resource="config.history",
+    resource="config.get",
+    includes=("config.history",),
     local=True,
 )
 async def read_document(node: Node, path: Path) -> DocumentHistory | None:

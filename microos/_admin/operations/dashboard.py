@@ -78,7 +78,14 @@ class ClusterSummary(Struct):
     alerts: AlertCounts
 
 
-@view("view.cluster", "GET /cluster", scope="microos:node:read", resource="status", local=True)
+@view(
+    "view.cluster",
+    "GET /cluster",
+    scope="microos:node:read",
+    resource="status",
+    includes=("members",),
+    local=True,
+)
 async def summarize(node: Node) -> ClusterSummary:
     """Return the cluster's name and members, and the authenticated account."""
     from microos._telemetry.process_metrics import microos_version
@@ -139,7 +146,13 @@ class ClusterOverview(Struct):
     events: list[EventNotice]
 
 
-@view("view.overview", "GET /overview", scope="microos:node:read", resource="history")
+@view(
+    "view.overview",
+    "GET /overview",
+    scope="microos:node:read",
+    resource="history",
+    includes=("status",),
+)
 async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterOverview:
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
@@ -162,6 +175,8 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
 async def _latest_events(node: Node) -> list[EventNotice]:
     from urllib.parse import quote
 
+    if not node._kernel.access.has_scope("event.search", "microos:event:read"):
+        return []
     notices = []
     for event in await node.event.search("microos.**", limit=8, reverse=True):
         kind, value = event.topic.removeprefix("microos."), event.value
@@ -209,6 +224,8 @@ class ClusterCharts(Struct):
 
 
 def annotations_of(cluster: ClusterView) -> list[ChartAnnotation]:
+    if not cluster.node._kernel.access.has_scope("config.audit", "microos:config:read"):
+        return []
     changes = cluster.node.config.audit(since=cluster.now / 1000 - cluster.period, limit=5)
     return [ChartAnnotation(milliseconds(each.time), f"config {each.target}") for each in changes]
 

@@ -251,7 +251,7 @@ class DatabaseTraffic(CallRates):
     nodes: list[ServedBy]
 
 
-@view("db.traffic", "GET /databases", scope="microos:db:read", resource="db.search")
+@view("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
 async def list_traffic(
     node: Node, span: Period = 900, *, caller: AdminCaller
 ) -> list[DatabaseTraffic]:

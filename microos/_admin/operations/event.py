@@ -445,7 +445,12 @@ class TopicList(Struct):
 
 
 @view(
-    "event.topics", "GET /streams", scope="microos:event:read", resource="event.search", local=True
+    "event.topics",
+    "GET /streams",
+    scope="microos:event:read",
+    resource="event.search",
+    includes=("event.groups",),
+    local=True,
 )
 async def list_topics(node: Node) -> TopicList:
     """Return the topics of the most recent events, with their consumer groups."""

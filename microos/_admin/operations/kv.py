@@ -272,7 +272,7 @@ class StoreSummary(CallRates):
     buckets: list[BucketSummary]
 
 
-@view("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.get")
+@view("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.list")
 async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> StoreSummary:
     """Return the KV store's replication state, traffic and buckets."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
@@ -312,7 +312,7 @@ class KeyPage(Struct):
     """The `after` value for the next page, or null if this is the last page."""
 
 
-@view("kv.keys", "GET /store/{bucket}", scope="microos:kv:read", resource="kv.get")
+@view("kv.keys", "GET /store/{bucket}", scope="microos:kv:read", resource="kv.scan")
 async def list_keys(
     node: Node, bucket: BucketName, prefix: str = "", after: str | None = None
 ) -> KeyPage:

@@ -45,7 +45,13 @@ class NodeDetail(Struct):
     uptime_s: float | None = None
 
 
-@view("view.nodes", "GET /nodes", scope="microos:node:read", resource="members")
+@view(
+    "view.nodes",
+    "GET /nodes",
+    scope="microos:node:read",
+    resource="members",
+    includes=("cluster.list",),
+)
 async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> list[NodeDetail]:
     """Return the role, services and resource usage of every node."""
     cluster, ring = await ClusterView.with_traffic(caller, span), node.kv._ring()

@@ -295,7 +295,14 @@ class AccessSummary(PolicyRules):
     accounts: list[AccountSummary]
 
 
-@view("policy.summary", "GET /access", scope=ADMIN_READ, resource="audit", local=True)
+@view(
+    "policy.summary",
+    "GET /access",
+    scope=ADMIN_READ,
+    resource="policy.list",
+    includes=("account.list",),
+    local=True,
+)
 async def summarize(node: Node) -> AccessSummary:
     """Return the policy together with the accounts to which it applies."""
     return project(AccessSummary, await list_rules(node), accounts=await list_accounts(node))

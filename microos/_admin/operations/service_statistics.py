@@ -127,7 +127,13 @@ class ServiceDetail(ServiceTraffic):
     alerts: list[Alert]
 
 
-@view("view.service", "GET /services/{name}", scope="microos:service:read", resource="services")
+@view(
+    "view.service",
+    "GET /services/{name}",
+    scope="microos:service:read",
+    resource="services",
+    includes=("instances", "schema"),
+)
 async def describe(
     node: Node, name: str, span: Period = 900, *, caller: AdminCaller
 ) -> ServiceDetail:

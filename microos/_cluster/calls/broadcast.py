@@ -1,16 +1,146 @@
-"""Scatter-gather: sends the same request to every node and collects the responses."""
+"""Scatter-gather: sends the same request to every node and collects the responses.
+
+    application, admin operation ─▶ scope check ─┬─▶ member: checks an admin operation's token again
+                                         ▲       └─▶ client
+    untrusted client ─▶ a member ────────┘
+
+A token is never sent to a client, which could replay it if it is untrusted. Clients respond only to
+trusted nodes, so an untrusted client has a member collect the responses for it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
 
 import trio
 
-from microos._base.codec import Decoder
+from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.types import NodeId, is_untrusted
+from microos._cluster.calls.incoming import Handler, IncomingCall
+from microos._cluster.calls.outgoing import command_flags
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError
+from microos._security.access import actor, on_behalf_of
+from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.rpc.messages import COMMAND, HandlerResponse
+
+T = TypeVar("T")
+
+RELAY_MARGIN = 1.0
+"""Seconds that an untrusted client allows a member on top of the timeout for the other nodes."""
+
+_decode_relayed: Decoder[tuple[bytes, list[str] | None]] = Decoder(tuple[bytes, list[str] | None])
+
+
+class ClusterQuery(Generic[T]):
+    """An endpoint on which every node reports its own telemetry to authorized callers.
+
+    Args:
+        of: The response type.
+        operation, scope: What a caller needs, as for `Authorizer.require_scope`.
+        attribute: Rewrites an untrusted client's response so that it only describes that client.
+        redact: Strips a request of what an untrusted client may neither read nor claim.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        endpoint: str,
+        handler: Handler,
+        of: Any,
+        operation: str,
+        scope: str,
+        *,
+        attribute: Callable[[T, GossipMember], T] = lambda response, client: response,
+        redact: Callable[[bytes], bytes] = lambda body: body,
+    ) -> None:
+        self._kernel = kernel
+        self._endpoint = endpoint
+        self._handler = handler
+        self._of = of
+        self._permission = operation, scope
+        self._attribute = attribute
+        self._redact = redact
+        kernel.calls.serve(endpoint, self._serve)
+        if not kernel.settings.client:
+            kernel.gateway.serve(endpoint, self._relay)
+
+    def authorize(self) -> None:
+        """Raise `UnauthorizedError` unless the current actor may run the query."""
+        self._kernel.access.require_scope(*self._permission)
+
+    async def ask(
+        self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
+    ) -> tuple[dict[str, T], tuple[str, ...]]:
+        """Authorize the current actor, and query the nodes. See `call_all`."""
+        self.authorize()
+        if not self._kernel.local.is_untrusted:
+            return await self.collect(body, timeout, nodes=nodes)
+        request = encode((body, None if nodes is None else sorted(nodes)))
+        response = await ask_member(self._kernel, self._endpoint, request, timeout)
+        decode: Decoder[Any] = Decoder(tuple[dict[str, self._of], tuple[str, ...]])  # type: ignore[name-defined]
+        responses, missing = decode(response)
+        return responses, missing
+
+    async def collect(
+        self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
+    ) -> tuple[dict[str, T], tuple[str, ...]]:
+        """Like `ask`, but for a trusted node's own background work."""
+        decode: Decoder[T] = Decoder(self._of)
+        calls, who = self._kernel.calls, actor.get()
+        is_command = who is not None and who.is_command and who.kind != "exempt"
+        flags, token = command_flags(), self._kernel.access.request_token()
+
+        async def call(member: GossipMember, deadline: float) -> T:
+            node_id, endpoint = member.node_id, self._endpoint
+            if is_untrusted(node_id):
+                reply = await calls.attempt(node_id, endpoint, self._redact(body), deadline)
+                return self._attribute(decode(reply.body), member)
+            if is_command and not member.is_client:
+                reply = await calls.attempt(
+                    node_id, endpoint, body, deadline, flags=flags, token=token
+                )
+            else:
+                reply = await calls.attempt(node_id, endpoint, body, deadline)
+            return decode(reply.body)
+
+        return await _gather(self._kernel, call, timeout, nodes)
+
+    async def _serve(self, call: IncomingCall) -> bytes | HandlerResponse:
+        # Logs matter most during an outage, so a node that has no policy yet doesn't wait for one.
+        if call.flags & COMMAND and self._kernel.access.mode == "enforce":
+            with on_behalf_of(await self._kernel.gateway.authenticate(call)):
+                self.authorize()
+        return await self._handler(call)
+
+    async def _relay(self, call: IncomingCall) -> bytes:
+        self.authorize()
+        body, nodes = _decode_relayed(call.body)
+        timeout = relayed_timeout(self._kernel, call)
+        targets = None if nodes is None else frozenset(nodes)
+        return encode_in_order(await self.collect(self._redact(body), timeout, nodes=targets))
+
+
+async def ask_member(kernel: Kernel, endpoint: str, body: bytes, timeout: float) -> bytes:
+    """Have a member run a query for this untrusted client, and return the response.
+
+    Args:
+        timeout: Seconds that the member waits for other nodes (see `relayed_timeout`).
+    """
+    members = [kernel.log.followed, *kernel.members.with_log()]
+    member = next((NodeId(each) for each in members if each is not None), None)
+    if member is None:
+        raise UnavailableError("no member is reachable; retry when this node is ready")
+    deadline = kernel.runtime.clock.now() + timeout + RELAY_MARGIN
+    return (await kernel.calls.attempt(member, endpoint, body, deadline)).body
+
+
+def relayed_timeout(kernel: Kernel, call: IncomingCall) -> float:
+    """Return the seconds for which a request from `ask_member` may wait for other nodes."""
+    left = call.deadline - kernel.runtime.clock.now()
+    return max(left - RELAY_MARGIN, left / 4)
 
 
 async def call_all(
@@ -33,23 +163,35 @@ async def call_all(
         The responses keyed by node name, and the names of the nodes that failed to respond.
     """
     decode: Decoder[Any] = Decoder(of)
+
+    async def call(member: GossipMember, deadline: float) -> Any:
+        return decode((await kernel.calls.attempt(member.node_id, endpoint, body, deadline)).body)
+
+    return await _gather(kernel, call, timeout, nodes)
+
+
+async def _gather(
+    kernel: Kernel,
+    call: Callable[[GossipMember, float], Awaitable[T]],
+    timeout: float,
+    nodes: Collection[str] | None,
+) -> tuple[dict[str, T], tuple[str, ...]]:
     deadline = kernel.runtime.clock.now() + timeout
-    responses: dict[str, Any] = {}
+    responses: dict[str, T] = {}
 
     async def call_one(member: GossipMember) -> None:
-        try:
-            reply = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
-            responses[member.name] = decode(reply.body)
-        except MicroosError:
-            pass  # The node is reported as missing in the result.
+        with suppress(MicroosError):  # The node is reported as missing in the result.
+            responses[member.name] = await call(member, deadline)
 
     members = [
         member
         for member in listed_members(kernel.members.all())
         if member.state is not MemberState.LEFT and (nodes is None or member.node_id in nodes)
     ]
+    trusted = {member.name for member in members if not is_untrusted(member.node_id)}
     async with trio.open_nursery() as nursery:
         for member in members:
-            if member.state is not MemberState.DEAD:
+            is_impostor = is_untrusted(member.node_id) and member.name in trusted
+            if member.state is not MemberState.DEAD and not is_impostor:
                 nursery.start_soon(call_one, member)
     return responses, tuple(sorted({member.name for member in members} - responses.keys()))

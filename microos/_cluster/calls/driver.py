@@ -31,7 +31,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.handle import call_depth
 from microos._base.scheduler import Scheduler, TrioScheduler
 from microos._base.task_pool import TaskPool
-from microos._base.types import BootId, NodeId
+from microos._base.types import BootId, NodeId, is_untrusted
 from microos._cluster.calls import streams as items
 from microos._cluster.calls.call_streams import CallStreams
 from microos._cluster.calls.handlers import HandlerSupervisor
@@ -52,6 +52,7 @@ from microos.errors import (
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.messages import (
+    APPLICATION,
     DEPTH_SHIFT,
     INTERNAL_PREFIX,
     ResponseFrame,
@@ -106,6 +107,8 @@ class CallDriver:
         self._inline: dict[str, InlineHandler] = {}
         self.untrusted_handlers: dict[str, Handler] = {}
         """The only handlers that untrusted clients can reach."""
+        self._application_endpoints: dict[str, None] = {}
+        """The only endpoints that `node.call`, `microos call` and `POST /calls` can reach."""
         self.request_token: Callable[[], str] | None = None
         """On an untrusted client, returns the token to attach to an internal request."""
         self._streams = CallStreams(scheduler, self.post, self._pump)
@@ -148,6 +151,12 @@ class CallDriver:
         self._handlers[endpoint] = handler
         if while_draining:
             self.handlers.undrained[endpoint] = None
+
+    def serve_application(self, endpoint: str, handler: Handler) -> None:
+        """Register a service's endpoint, which anyone can call. `handler` authorizes each call."""
+        self.serve(endpoint, handler)
+        self.untrusted_handlers[endpoint] = handler
+        self._application_endpoints[endpoint] = None
 
     @property
     def loop_endpoints(self) -> Collection[str]:
@@ -195,7 +204,8 @@ class CallDriver:
             peer = self._peer_for(node_id, endpoint)
         flags |= call_depth.get() << DEPTH_SHIFT
         if self.request_token is not None and not token and endpoint.startswith(INTERNAL_PREFIX):
-            token = self.request_token()
+            # Another untrusted client could replay the token.
+            token = "" if is_untrusted(node_id) else self.request_token()
         if peer is None:
             return self._relay(
                 node_id,
@@ -556,6 +566,9 @@ class CallDriver:
     # Handlers.
 
     def _arrived(self, peer: CallPeer, call: CallArrived) -> None:
+        if call.flags & APPLICATION and call.endpoint not in self._application_endpoints:
+            self._reject(peer, call, "is internal to microos and cannot be called directly")
+            return
         if peer.is_untrusted and call.endpoint not in _STREAM_ENDPOINTS:
             self._arrived_untrusted(peer, call)
             return
@@ -588,11 +601,15 @@ class CallDriver:
         handler = self.untrusted_handlers.get(call.endpoint)
         if handler is not None:
             self.handlers.accept(peer, call, handler)
-        elif call.endpoint in self._handlers or call.endpoint in self._inline:
-            denial = UnauthorizedError(f"only members may call {call.endpoint}")
-            peer.connection.fail(call.id, denial, None)
         else:
-            peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
+            self._reject(peer, call, "can only be called by members")
+
+    def _reject(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
+        name, tables = call.endpoint, (self._handlers, self._inline, self.untrusted_handlers)
+        if any(name in table for table in tables):
+            peer.connection.fail(call.id, UnauthorizedError(f"{name} {problem}"), None)
+        else:
+            peer.connection.fail(call.id, _unknown_endpoint(name), None)
 
     # Lifecycle.
 

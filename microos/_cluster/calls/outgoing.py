@@ -9,8 +9,9 @@ import msgspec
 
 from microos._base.scheduler import Waiter
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
+from microos._security.access import actor
 from microos.errors import MicroosError
-from microos.rpc.messages import RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
+from microos.rpc.messages import COMMAND, CONSOLE, RETURNS_ITEMS, TAKES_ITEMS, ResponseFrame
 
 Outcome = ResponseFrame | MicroosError
 OutcomeWaiter = Waiter[ResponseFrame]
@@ -41,3 +42,11 @@ class CallerStreams(msgspec.Struct, frozen=True):
     def have_started(self) -> bool:
         """Whether an item has been sent in either direction, which rules out a retry."""
         return any(end is not None and end.has_started for end in (self.arguments, self.results))
+
+
+def command_flags() -> int:
+    """Return the call flags that tell the callee whether an admin operation is calling."""
+    who = actor.get()
+    if who is None or who.kind == "application":
+        return 0
+    return COMMAND | CONSOLE if who.kind == "console" else COMMAND
