@@ -71,12 +71,14 @@ class Accounts(Handle):
 
     def __init__(self, driver: AuthDriver) -> None:
         self._driver = driver
+        self._access = driver._access
         self._log = driver.log
         self._machine = driver.log.machine
 
     @any_thread
     def list(self) -> tuple[Account, ...]:
         """Return all accounts, sorted by name."""
+        self._access.require_scope("account.list", "microos:account:read")
         accounts = tuple(self._machine.accounts.values())
         return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
@@ -90,6 +92,12 @@ class Accounts(Handle):
         Raises:
             ConflictError: If there is no such account (`absent`).
         """
+        self._access.require_scope("account.list", "microos:account:read")
+        return self._get(name)
+
+    @any_thread
+    def _get(self, name: str) -> Account:
+        """Like `get`, but for microos's own use, such as the login pages, so it needs no scope."""
         return without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
@@ -128,6 +136,7 @@ class Accounts(Handle):
             ConflictError: If the name is taken (`exists`).
             ValueError: If an argument is invalid, or the secret is easy to guess.
         """
+        self._access.require_scope("account.create", ADMIN)
         account = StoredAccount(normalize_name(name), is_user=user)
         account = with_properties(account, scopes, redirects, metadata)
         chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
@@ -166,6 +175,7 @@ class Accounts(Handle):
             RejectedError: If the change would leave an enforced policy without an administrator.
             ValueError: If an argument is invalid, or the secret is easy to guess.
         """
+        self._access.require_scope("account.update", ADMIN)
         current = self._stored(name)
         account = with_properties(
             current,
@@ -193,6 +203,7 @@ class Accounts(Handle):
             ConflictError: If there is no such account (`absent`).
             RejectedError: If this would leave an enforced policy without an administrator.
         """
+        self._access.require_scope("account.delete", ADMIN)
         name = normalize_name(name)
         self._require_other_admin(name)
         await self._log.submit(DeleteAccount(self._log.audit_context(), name), timeout)
@@ -236,12 +247,15 @@ class Accounts(Handle):
                 f"cannot recover account {name!r}: incorrect cluster secret",
                 reason="unauthenticated",
             )
-        current = self._machine.accounts.get(normalize_name(name))
-        if current is None:
-            return await self.create(name, scopes=[ADMIN], timeout=timeout)
-        secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
-        generated = passwords.GeneratedSecret(secret)
-        await self.update(name, secret=generated, scopes=scopes, disabled=False, timeout=timeout)
+        with self._access.exempt():
+            current = self._machine.accounts.get(normalize_name(name))
+            if current is None:
+                return await self.create(name, scopes=[ADMIN], timeout=timeout)
+            secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
+            generated = passwords.GeneratedSecret(secret)
+            await self.update(
+                name, secret=generated, scopes=scopes, disabled=False, timeout=timeout
+            )
         return secret
 
     def _require_other_admin(self, name: str) -> None:

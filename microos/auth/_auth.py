@@ -20,7 +20,7 @@ from typing import Any
 from microos._base.arguments import require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
-from microos._security.access import ADMIN, Identity
+from microos._security.access import ADMIN, ADMIN_READ, Identity
 from microos._security.audit import AuditRecord, newest_first
 from microos.auth import _tokens as tokens
 from microos.auth._accounts import Accounts, require_list
@@ -169,7 +169,7 @@ class Auth(Handle):
             if login is None:
                 return
             name, owner = login.account, login.client
-        requester = None if client in (None, owner) else self.accounts.get(client)
+        requester = None if client in (None, owner) else self.accounts._get(client)
         # A public client has no secret, so its identity is unverified.
         if requester is not None and not (ADMIN in requester.scopes and requester.has_secret):
             raise UnauthorizedError(
@@ -211,6 +211,7 @@ class Auth(Handle):
                 token that they signed. Use this if a key may have leaked. Defaults to false.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
+        self._kernel.access.require_scope("token.rotate", ADMIN)
         await self._issuer.rotate(timeout, invalidate=invalidate)
 
     @any_thread
@@ -223,6 +224,7 @@ class Auth(Handle):
         Args:
             limit: The maximum number of records to return. Defaults to 100.
         """
+        self._kernel.access.require_scope("audit", ADMIN_READ)
         trails = [
             self._machine.audit,
             self._machine.login_audit,

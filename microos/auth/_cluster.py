@@ -13,6 +13,7 @@ import msgspec
 from microos._base.arguments import require_count, require_seconds
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
+from microos._security.access import ADMIN
 from microos._security.keyring import format_key
 from microos.auth._accounts import require_list
 from microos.auth._log import TIMEOUT
@@ -97,6 +98,7 @@ class ClusterCredentials(Handle):
         Raises:
             ValueError: If an argument is out of range.
         """
+        self._kernel.access.require_scope("cluster.token", ADMIN)
         require_list("services", services)
         require_seconds("ttl", ttl)
         require_count("uses", uses)
@@ -128,6 +130,7 @@ class ClusterCredentials(Handle):
             RejectedError: If `node` is this machine.
             UnavailableError: If too few voters would remain.
         """
+        self._kernel.access.require_scope("cluster.revoke", ADMIN)
         await self._admission().revoke(node, timeout)
 
     async def rotate_keys(self, *, timeout: float = TIMEOUT) -> None:
@@ -138,11 +141,13 @@ class ClusterCredentials(Handle):
         Args:
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
+        self._kernel.access.require_scope("cluster.rotate", ADMIN)
         await self._admission().rotate(timeout)
 
     @any_thread
     def secret(self) -> str:
         """Return the current backup encryption secret, which you need to restore a backup."""
+        self._kernel.access.require_scope("cluster.secret", ADMIN)
         return format_key(self._admission().keys.secrets.first)
 
     @any_thread

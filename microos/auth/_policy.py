@@ -6,6 +6,7 @@ import msgspec
 
 from microos._base.handle import Handle, any_thread
 from microos._security.access import (
+    ADMIN,
     ANY_ACCOUNT,
     Authorizer,
     Decision,
@@ -45,6 +46,7 @@ class AccessPolicy(Handle):
     @any_thread
     def rules(self) -> tuple[Rule, ...]:
         """Return all rules in evaluation order. The first rule that matches takes effect."""
+        self._access.require_scope("policy.list", "microos:policy:read")
         return self._access.policy.rules
 
     @property
@@ -106,6 +108,7 @@ class AccessPolicy(Handle):
         return await self._add(Rule(resource, False, scope, source, priority), timeout)
 
     async def _add(self, rule: Rule, timeout: float) -> Rule:
+        self._access.require_scope("policy.add", ADMIN)
         check_resource(rule.resource)
         check_scope_name(rule.scope)
         result = await self._log.submit(AddRule(self._log.audit_context(), rule), timeout)
@@ -122,6 +125,7 @@ class AccessPolicy(Handle):
         Raises:
             RejectedError: If there is no such rule.
         """
+        self._access.require_scope("policy.remove", ADMIN)
         await self._log.submit(RemoveRule(self._log.audit_context(), number), timeout)
 
     async def set_mode(self, mode: EnforcementMode, *, timeout: float = TIMEOUT) -> None:
@@ -136,6 +140,7 @@ class AccessPolicy(Handle):
             RejectedError: If enforcement would lock everyone out, because no account has the
                 `microos:admin` scope or the cluster has no secret.
         """
+        self._access.require_scope("policy.mode", ADMIN)
         if mode == "enforce":
             # Raises if there is no cluster secret, because no account could then obtain a token.
             self._issuer.keyring()
@@ -164,7 +169,8 @@ class AccessPolicy(Handle):
         Raises:
             ConflictError: If `account` doesn't exist (`absent`).
         """
-        scopes = frozenset(self._accounts.get(account).scopes) if account else None
+        self._access.require_scope("policy.explain", "microos:policy:read")
+        scopes = frozenset(self._accounts._get(account).scopes) if account else None
         if scope is not None and (scopes is None or scope not in scopes):
             return Decision(False, f"the endpoint requires the scope {scope!r}")
         return self._access.policy.decide(resource, source, scopes, scope=scope)

@@ -398,7 +398,7 @@ def _page(title: str, content: str, status: int, cookie: str = "") -> RawRespons
 
 def _account(auth: Any, name: str) -> Account | None:
     try:
-        return auth.accounts.get(name)  # type: ignore[no-any-return]
+        return auth.accounts._get(name)  # type: ignore[no-any-return]
     except (ConflictError, ValueError):
         return None
 

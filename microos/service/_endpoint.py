@@ -48,7 +48,7 @@ class EncodedContract(msgspec.Struct, frozen=True):
     name: str
     idempotent: bool
     timeout: float | None
-    flags: int = 0
+    flags: int = APPLICATION
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         body: bytes = arguments[0]

@@ -35,6 +35,7 @@ from microos.router._middleware import OutgoingCall, Proceed, middleware
 from microos.service import _serving as serving
 from microos.service._service import Service
 from microos.settings import AuthSettings, Settings
+from tests.access import as_operator
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -347,7 +348,8 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
         # Policy changes take effect on every node without a restart.
         await a.auth.policy.set_mode("enforce")
         assert await b.call(PLAIN[2]) == "plain"
-        await a.auth.policy.allow("s1.*", scope="write")
+        with as_operator():
+            await a.auth.policy.allow("s1.*", scope="write")
         calls, started = [partial(a.call, plain) for plain in PLAIN], cluster.now
         while await reasons(*calls) != ["unauthenticated"] * 3:
             assert cluster.now - started <= soon
@@ -473,7 +475,8 @@ def test_calls_carry_the_account_of_the_user_or_of_the_service(
         # Only public endpoints accept calls without a token.
         await a.auth.accounts.create("root", scopes=["microos:admin"])
         await a.auth.policy.set_mode("enforce")
-        await a.auth.policy.allow("*")
+        with as_operator():
+            await a.auth.policy.allow("*")
         await cluster.sleep(0.5)
         responded = set()
         for endpoint in (
@@ -508,7 +511,8 @@ def test_a_new_node_makes_no_access_decision_before_it_has_the_policy() -> None:
         await cluster.ready()
         await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
         await cluster[0].auth.policy.set_mode("enforce")
-        await cluster[0].auth.policy.allow("s2.*")
+        with as_operator():
+            await cluster[0].auth.policy.allow("s2.*")
         cluster.start(2)
         await cluster.machines[2].opened.wait()
         node = cluster[2]
@@ -605,7 +609,8 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
         await reasons(partial(a.auth.issue, "billing", "battery staple"))
         await a.auth.accounts.update("ann", secret="battery staple")
         await a.auth.policy.set_mode("enforce")
-        await a.auth.policy.deny("s1.*")
+        with as_operator():
+            await a.auth.policy.deny("s1.*")
         await cluster.sleep(0.5)
         token = await a.auth.issue("billing", secrets[3])
         with acting_as(await a.auth.verify(token.access_token)):
@@ -619,13 +624,14 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
             files = member.memory_disk.seen()
             assert any(name.endswith(".snap") for name in files)
             places.update({f"{member.name} {name}": data for name, data in files.items()})
-        responses = (
-            a.auth.accounts.list(),
-            a.auth.audit(),
-            a.auth.policy.rules(),
-            a.statistics(),
-            login,
-        )
+        with as_operator():
+            responses = (
+                a.auth.accounts.list(),
+                a.auth.audit(),
+                a.auth.policy.rules(),
+                a.statistics(),
+                login,
+            )
         places["responses"] = repr(responses).encode()
         places["log lines"] = "\n".join(
             f"{note.what!r} {record_of(note.source, note.what)}" for note in cluster.notes

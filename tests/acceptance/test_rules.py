@@ -16,6 +16,7 @@ from microos.errors import UnauthorizedError
 from microos.service._service import Service
 from microos.service._stream import Stream
 from microos.settings import AuthSettings, Settings
+from tests.access import as_operator
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -66,9 +67,10 @@ def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None
                     nursery.start_soon(follow, states)
                 await cluster.sleep(1.0)
                 await orders.auth.policy.set_mode("enforce")
-                await orders.auth.policy.allow(
-                    "*.read/other", scope=""
-                )  # From here on, other access requires an explicit rule.
+                with as_operator():
+                    await orders.auth.policy.allow(
+                        "*.read/other", scope=""
+                    )  # From here on, other access requires an explicit rule.
                 changed = cluster.now
             assert len(ended) == 5
             assert max(ended) - changed < 1.0
@@ -117,14 +119,16 @@ def test_durable_subscribers_get_events_while_the_rules_allow_it() -> None:
         await topic.publish(1)
         await cluster.wait_until(lambda: handled == [1], 10.0)
         await node.auth.policy.set_mode("enforce")
-        rule = await node.auth.policy.deny("event.read/order.placed")
-        await node.auth.policy.allow("event.*/*", scope="")
+        with as_operator():
+            rule = await node.auth.policy.deny("event.read/order.placed")
+            await node.auth.policy.allow("event.*/*", scope="")
         await cluster.sleep(5.0)
         await topic.publish(2)
         await cluster.sleep(30.0)
         assert handled == [1]
 
-        await node.auth.policy.remove_rule(rule.number)
+        with as_operator():
+            await node.auth.policy.remove_rule(rule.number)
 
         await cluster.wait_until(lambda: handled == [1, 2], 10.0)
 

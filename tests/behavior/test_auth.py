@@ -204,7 +204,8 @@ async def test_rules_about_tables_hold_at_the_node_that_serves_them(app: App) ->
     assert await is_forbidden(foreign.delete, "o-1")
     assert await is_forbidden(prices.put, "book", {"price": 5})
     assert await prices.read("book") is None
-    assert [*await billing.db.tables("shop")] == ["prices"]
+    assert await billing.db.tables("shop") == {}  # A reader creates no table.
+    assert [*await orders.db.tables("shop")] == ["orders"]
 
 
 async def test_wildcards_select_only_the_topics_that_a_service_may_read(app: App) -> None:

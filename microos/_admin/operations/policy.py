@@ -86,7 +86,7 @@ def decide(
     """Return the policy's decision, including the scope check for an admin operation."""
     for each in operations().values():
         if each.scope and COMMAND + each.resource == resource:
-            scope = command_scope(each.scope, auth.accounts.get(account).scopes if account else ())
+            scope = command_scope(each.scope, auth.accounts._get(account).scopes if account else ())
             break
     return auth.policy.explain(resource, account=account, source=source, scope=scope)
 
