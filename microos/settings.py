@@ -48,6 +48,7 @@ __all__ = [
     "ConfigSettings",
     "EventSettings",
     "GossipSettings",
+    "HttpSettings",
     "KvSettings",
     "OidcSettings",
     "RaftSettings",
@@ -420,6 +421,22 @@ class OidcSettings(Section, frozen=True, kw_only=True):
     """
 
 
+class HttpSettings(Section, frozen=True, kw_only=True):
+    """The HTTP application that `microos-node --http` and `microos.http.create_app` serve.
+
+    Example:
+        >>> settings = microos.Settings.lan(http={"trusted_proxies": ["10.0.1.0/24"]})
+        >>> settings.http.trusted_proxies
+        ('10.0.1.0/24',)
+    """
+
+    trusted_proxies: tuple[str, ...] = ()
+    """The IP addresses or CIDR networks of your reverse proxies and load balancers. Login limits
+    use the client address that these proxies append to `X-Forwarded-For`; that header and
+    `X-Forwarded-Proto` are ignored from anyone else. A Unix socket counts as 127.0.0.1.
+    """
+
+
 class RingSettings(Section, frozen=True, kw_only=True):
     """How the key-value store's keys are distributed across nodes.
 
@@ -709,6 +726,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Authentication."""
     oidc: OidcSettings = OidcSettings()
     """An external identity provider."""
+    http: HttpSettings = HttpSettings()
+    """The HTTP application."""
     rpc: RpcSettings = RpcSettings()
     """Remote procedure calls."""
     shutdown: ShutdownSettings = ShutdownSettings()
@@ -1089,6 +1108,14 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield from _validate_backend(settings.event.backend)
     if settings.oidc != OidcSettings():
         yield from _validate_oidc(settings.oidc, settings.auth.issuer)
+    for proxy in settings.http.trusted_proxies:
+        try:
+            ipaddress.ip_network(proxy)
+        except ValueError:
+            yield (
+                "http.trusted_proxies: expected an IP address or a network such as 10.0.1.0/24, "
+                f"got {proxy!r}"
+            )
     for seed, count in Counter(settings.seeds).items():
         if count > 1:
             yield f"seeds: duplicate address {seed!r} (listed {count} times)"

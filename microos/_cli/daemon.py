@@ -257,7 +257,7 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
     Raises:
         SettingsError: If the secret file can't be used.
     """
-    fields = {*Settings.__struct_fields__, "preset"}
+    fields = {*Settings.__struct_fields__, "preset"} - {"http"}  # `--http` isn't that section.
     given = {
         key: value for key, value in vars(options).items() if key in fields and value is not None
     }

@@ -28,27 +28,34 @@ from typing import Any, TypeVar
 from urllib.parse import quote
 
 import anyio
-import msgspec
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos import blocking
 from microos._admin.registry import operations
-from microos._base.limits import MIB
+from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
 from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import internal_work
-from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    OverloadedError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
 from microos.http import _oauth as oauth
+from microos.http._clients import forwarded_scope, hide_error
 from microos.http._endpoint import (
     READ_TIMEOUT,
     ApiRequest,
@@ -87,6 +94,12 @@ HEARTBEAT_INTERVAL = 1.0
 TOKEN_SCOPE_KEY = "microos.token"
 """The ASGI scope key under which `GuardMiddleware` stores the result of `authenticate`."""
 
+FORM_MAX = 64 * KIB
+"""The maximum size of an OAuth request's body, which anyone may send."""
+
+PROBES_MAX, PROBES_WAITING = 4, 1024
+"""Limits on running and queued health probes. The queue has room for every connection."""
+
 LOGINS_MAX, LOGINS_WAITING = 8, 64
 """Limits on running and queued OAuth requests, so that they can't exhaust the thread pool."""
 
@@ -121,23 +134,27 @@ def create_app(node: Any = None) -> Starlette:
     def get_node() -> Any:
         return blocking.current_node() if node is None else node
 
-    # Starlette runs synchronous endpoints in its thread pool, so they can safely make blocking
-    # calls to the node.
+    # Probes have their own threads, so that a flood of other requests can't delay them.
+    probes = SlowRequestThreads(PROBES_MAX, PROBES_WAITING)
 
-    def live(request: Request) -> Response:
+    async def probe(check: Callable[[], Response], request: Request) -> Response:
         try:
-            return _health(get_node().statistics().name, "")
+            return await probes.run(check)
         except (MicroosError, RuntimeError) as error:
-            return _health("", str(error))
+            return _health("", hide_error(error))
 
-    def ready(request: Request) -> Response:
-        try:
-            found = get_node()
-            readiness = found.monitor._readiness()
-        except (MicroosError, RuntimeError) as error:
-            return _health("", str(error))
-        checks = msgspec.to_builtins(readiness.checks)
-        return _health(found.name, readiness.reason, checks=checks)
+    def live() -> Response:
+        return _health(get_node().statistics().name, "")
+
+    def ready() -> Response:
+        found = get_node()
+        readiness = found.monitor._readiness()
+        # A check's note may be the text of an exception, so it requires authentication.
+        checks = [
+            {"service": check.service, "name": check.name, "state": check.state}
+            for check in readiness.checks
+        ]
+        return _health(found.name, readiness.summary, checks=checks)
 
     def metrics(request: Request) -> Response:
         content_type = accepted_type(request.headers.get("accept", ""))
@@ -157,8 +174,8 @@ def create_app(node: Any = None) -> Starlette:
 
     return Starlette(
         routes=[
-            Route("/health/live", live),
-            Route("/health/ready", ready),
+            Route("/health/live", partial(probe, live)),
+            Route("/health/ready", partial(probe, ready)),
             Route("/metrics", metrics),
             Mount(
                 "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)
@@ -171,7 +188,11 @@ def create_app(node: Any = None) -> Starlette:
                 middleware=[Middleware(GZipMiddleware)],
             ),
         ],
-        exception_handlers={HTTPException: _handle_routing_error},
+        exception_handlers={
+            HTTPException: _handle_routing_error,
+            # Without a handler, the server would log a traceback for every abandoned request.
+            ClientDisconnect: lambda request, error: Response(status_code=400),
+        },
     )
 
 
@@ -231,13 +252,13 @@ class SlowRequestThreads:
             self._limiter.release_on_behalf_of(borrower)
 
 
-async def read_body(request: Request) -> bytes:
-    """Return the request body, or raise `LimitError` if it exceeds `BODY_MAX`."""
+async def read_body(request: Request, limit: int = BODY_MAX) -> bytes:
+    """Return the request body, or raise `LimitError` if it exceeds `limit` bytes."""
     body = bytearray()
     async for part in request.stream():
         body += part
-        if len(body) > BODY_MAX:
-            raise LimitError(f"the request body exceeds {BODY_MAX} bytes")
+        if len(body) > limit:
+            raise LimitError(f"the request body exceeds {limit} bytes")
     return bytes(body)
 
 
@@ -249,6 +270,7 @@ class OAuthApp:
     """
 
     def __init__(self, get_node: Callable[[], Any]) -> None:
+        self._get_node = get_node
         self._server = oauth.AuthorizationServer(get_node)
         self._threads = SlowRequestThreads(LOGINS_MAX, LOGINS_WAITING)
         self._pending: Counter[str] = Counter()
@@ -264,6 +286,17 @@ class OAuthApp:
     async def _respond(
         self, function: Callable[[oauth.OAuthRequest], RawResponse], request: Request
     ) -> Response:
+        try:
+            # Read the body first, so that slow uploads don't count as pending logins.
+            body = await read_body(request, FORM_MAX)
+            if "x-forwarded-for" in request.headers:
+                node = await run_in_threadpool(lambda: _handle_of_node(self._get_node()))
+                proxies = node._kernel.settings.http.trusted_proxies
+                request = Request(forwarded_scope(request.scope, proxies))
+        except LimitError as error:
+            return _failure(error)
+        except (MicroosError, RuntimeError) as error:
+            return _failure(UnavailableError(hide_error(error)))
         host = request.client.host if request.client else ""
         client = client_of(host)
         self._pending[client] += 1
@@ -277,7 +310,7 @@ class OAuthApp:
                 request.headers,
                 request.cookies,
                 host,
-                await read_body(request),
+                body,
             )
             found = await self._threads.run(partial(function, oauth_request))
         except MicroosError as error:
@@ -300,7 +333,8 @@ class GuardMiddleware:
         try:
             scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
-            response = _failure(error)
+            is_public = isinstance(error, UnauthorizedError) or getattr(error, "reason", "") == "provider"
+            response = _failure(error if is_public else UnavailableError(hide_error(error)))
             if response.status_code == 401:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'
             await response(scope, receive, send)

@@ -22,7 +22,6 @@ to every port on the host.
 
 from __future__ import annotations
 
-import ipaddress
 from base64 import b64decode
 from binascii import Error
 from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +29,7 @@ from contextlib import suppress
 from hmac import compare_digest
 from typing import Any
 
+from microos._base.networks import parse_ip
 from microos._base.types import parse_address
 from microos.errors import UnauthorizedError
 
@@ -130,12 +130,8 @@ def _credentials_of(scope: Mapping[str, Any]) -> tuple[str, bytes]:
 
 
 def _is_loopback(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    # A dual-stack socket reports 127.0.0.1 as ::ffff:127.0.0.1.
-    return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)
+    address = parse_ip(host)
+    return address is not None and address.is_loopback
 
 
 def _is_loopback_name(host: str) -> bool:

@@ -55,6 +55,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.http._authentication import sanitize_description
+from microos.http._clients import hide_error
 from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50
@@ -474,5 +475,6 @@ def _failure(error: Exception) -> RawResponse:
         wait = error.facts.get("retry_after")
         if isinstance(wait, float):
             headers, status = {"Retry-After": str(ceil(wait))}, 429
-    content = {"error": code, "error_description": sanitize_description(str(error))}
+    description = hide_error(error) if status >= 500 else str(error)
+    content = {"error": code, "error_description": sanitize_description(description)}
     return _json(content, status, **headers)

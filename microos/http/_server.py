@@ -1,69 +1,166 @@
-"""Serves a node's HTTP application from a dedicated thread."""
+"""Serves a node's HTTP application from a dedicated thread, and shares its connections fairly.
+
+By default, uvicorn accepts any number of connections and waits indefinitely for its clients. Here,
+a connection that exceeds the limit displaces one from the client that has the most, as on the
+cluster port, so nobody can keep health probes out by holding connections open.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import resource
 import socket
 import threading
+from functools import partial
 from typing import Any
 
+import msgspec
 import uvicorn
-from uvicorn.protocols.http.auto import AutoHTTPProtocol
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from microos._base.networks import client_of
 from microos._base.types import Address
 from microos.errors import UnavailableError
 from microos.http._application import create_app
+from microos.http._clients import log_sparingly
 
 STOP_TIMEOUT = 2
 """Seconds to wait for in-flight requests when the server stops."""
 
 REQUEST_TIMEOUT = 20.0
-"""Seconds within which a client must finish sending a request, measured from when it connects or
-starts sending.
-"""
+"""Seconds that a client has to send a complete request, or to read more of a pending response."""
 
 DESCRIPTOR_DIVISOR = 4
 """HTTP connections may use at most a quarter of the process's file descriptors."""
 
+CONNECTIONS_MAX = 1024
+"""The connection limit if file descriptors are plentiful, which bounds the memory for buffers."""
 
-class HttpConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
-    """An HTTP connection that prevents clients from exhausting the node's file descriptors.
+ACCEPT_BATCH = 16
+"""The number of connections that are accepted before the limit is enforced again."""
 
-    By default, uvicorn accepts an unlimited number of connections and waits indefinitely for a
-    request to arrive.
+BACKLOG = 2048
+
+# uvicorn logs a warning for every malformed request, which would let anyone flood the log.
+_logger = logging.getLogger("uvicorn.error.connection")
+_logger.setLevel(logging.ERROR)
+
+
+class ConnectionsCrowded(msgspec.Struct, frozen=True):
+    """The server closed a connection of its busiest client to make room for a new one."""
+
+    _logged_as = ("warning", "crowded")
+
+    client: str
+    limit: int
+
+
+class ConnectionTable:
+    """A server's open connections, grouped by client and ordered by age."""
+
+    def __init__(self) -> None:
+        self._clients: dict[str, list[HttpConnection]] = {}
+        self._count = 0
+
+    def add(self, connection: HttpConnection) -> None:
+        """Add a connection, and abort another one if that exceeds the limit."""
+        self._clients.setdefault(connection.source, []).append(connection)
+        self._count += 1
+        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = CONNECTIONS_MAX
+        if descriptors != resource.RLIM_INFINITY:
+            limit = min(limit, descriptors // DESCRIPTOR_DIVISOR)
+        if self._count > limit:
+            busiest = max(self._clients.values(), key=len)
+            stalled = (each for each in busiest if each.is_waiting and each is not connection)
+            victim = next(stalled, busiest[0])
+            self.discard(victim)
+            victim.transport.abort()
+            log_sparingly(ConnectionsCrowded(victim.source, limit))
+
+    def discard(self, connection: HttpConnection) -> None:
+        siblings = self._clients.get(connection.source, [])
+        if connection in siblings:
+            siblings.remove(connection)
+            self._count -= 1
+            if not siblings:
+                del self._clients[connection.source]
+
+
+class HttpConnection(H11Protocol):
+    """An HTTP connection that counts toward the limit, and closes if its client stalls.
+
+    It always uses h11, because uvicorn's httptools protocol doesn't limit the size of headers.
     """
 
+    source = ""
     _timer: asyncio.TimerHandle | None = None
 
-    def connection_made(self, transport: asyncio.Transport) -> None:
+    def __init__(self, table: ConnectionTable, **options: Any) -> None:
+        super().__init__(**options)
+        self._table = table
+        self.logger = _logger
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the server is waiting for the client to send a request or read a response."""
+        cycle = self.cycle
+        return not cycle or cycle.response_complete or cycle.more_body or self.flow.write_paused
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if limit != resource.RLIM_INFINITY and len(self.connections) > limit // DESCRIPTOR_DIVISOR:
-            transport.abort()
-        else:
-            self._limit_wait()
+        self.source = client_of(self.client[0] if self.client else "")
+        self._update_timer()
+        self._table.add(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._table.discard(self)
+        self._stop_timer()
+        super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
-        self._limit_wait()
+        self._update_timer()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._stop_timer()
+    def on_response_complete(self) -> None:
+        super().on_response_complete()
+        self._update_timer()
 
-    def _limit_wait(self) -> None:
-        """Run the request timer for as long as the client's request is incomplete."""
-        cycle = self.cycle
-        if cycle is not None and not cycle.response_complete and not cycle.more_body:
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._update_timer()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._update_timer()
+
+    def _update_timer(self) -> None:
+        if not self.is_waiting:
             self._stop_timer()
         elif self._timer is None:
-            self._timer = self.loop.call_later(REQUEST_TIMEOUT, self.transport.abort)
+            unsent = self.transport.get_write_buffer_size()
+            self._timer = self.loop.call_later(REQUEST_TIMEOUT, self._time_out, unsent)
+
+    def _time_out(self, unsent: int) -> None:
+        self._timer = None
+        if self.transport.get_write_buffer_size() < unsent:  # The client is still reading.
+            self._update_timer()
+        else:
+            self.transport.abort()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+class _BatchingServer(uvicorn.Server):
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Restore the kernel's backlog, since asyncio uses one value for it and `ACCEPT_BATCH`."""
+        await super().startup(sockets)
+        for listener in sockets or ():
+            listener.listen(BACKLOG)
 
 
 class HttpServer:
@@ -97,13 +194,16 @@ class HttpServer:
         app = create_app(node)
         config = uvicorn.Config(
             app,
-            http=HttpConnection,
+            http=partial(HttpConnection, ConnectionTable()),  # type: ignore[arg-type]
+            ws="none",  # An upgraded connection would escape the limits.
+            loop="asyncio",
+            backlog=ACCEPT_BATCH,
             access_log=False,
             log_config=None,
-            proxy_headers=False,  # Proxy headers would let a client spoof its address.
+            proxy_headers=False,  # The application applies `http.trusted_proxies` itself.
             timeout_graceful_shutdown=STOP_TIMEOUT,
         )
-        self._server = app.state.server = uvicorn.Server(config)
+        self._server = app.state.server = _BatchingServer(config)
         self._thread = threading.Thread(
             target=self._server.run, args=([self._socket],), name="microos-http", daemon=True
         )

@@ -232,6 +232,8 @@ class Readiness(msgspec.Struct, frozen=True):
 
     reason: str
     """Why the node shouldn't receive traffic, or an empty string if it is ready."""
+    summary: str
+    """The reason without addresses or exception text, for unauthenticated clients."""
     checks: list[CheckResult]
 
 
@@ -367,19 +369,23 @@ class Monitor(Handle):
         is critical or the node is shutting down. This method performs no I/O.
         """
         phase, checks = self._kernel.members.health.phase, self._checks.results()
-        failed = (
-            f"health check {result.service}.{result.name} is failing: {result.note}"
+        failed = {
+            f"health check {result.service}.{result.name} is failing": result.note
             for result in checks
             # Ignore database checks, since queries can be routed through another node.
             if result.state == "critical" and not result.service.startswith("db.")
-        )
+        }
         if phase == "starting":
             reason = self._kernel.readiness.reason() or "not ready yet"
+            summary = "the node is starting; `microos status` says what it is waiting for"
         elif phase == "draining":
-            reason = "the node is stopping"
+            reason = summary = "the node is stopping"
+        elif reason := self._kernel.readiness.missing_data():
+            summary = "the node lacks some of its data; `microos status` says which"
         else:
-            reason = self._kernel.readiness.missing_data() or "; ".join(failed)
-        return Readiness(reason, checks)
+            reason = "; ".join(f"{problem}: {note}" for problem, note in failed.items())
+            summary = "; ".join(failed)
+        return Readiness(reason, summary, checks)
 
     async def _handle_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())

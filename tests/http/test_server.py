@@ -74,7 +74,8 @@ def test_a_node_that_waits_for_its_cluster_is_alive_but_not_ready(tmp_path: Path
         assert get(f"{url}/live")[0] == 200
         status, found = get(f"{url}/ready")
         assert (status, found["status"]) == (503, "fail")
-        assert seed in found["reason"]
+        assert found["reason"].startswith("the node is starting")
+        assert seed not in found["reason"]
 
 
 def test_only_a_critical_check_makes_a_node_not_ready() -> None:
@@ -93,6 +94,7 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
         def response() -> Any:
             given = client.get("/health/ready")
             assert given.status_code == (200 if given.json()["status"] == "pass" else 503)
+            assert "no connection" not in given.text
             (check,) = given.json().get("checks", [{"state": "none"}])
             return (given.json(),) if check["state"] == state else None
 
@@ -104,7 +106,7 @@ def test_only_a_critical_check_makes_a_node_not_ready() -> None:
         node.wait_ready()
         assert ready("pass", "passing") == ""
         found[0] = ConnectionError("no connection")
-        assert ready("fail", "critical") == "health check stock.database is failing: no connection"
+        assert ready("fail", "critical") == "health check stock.database is failing"
         assert client.get("/health/live").status_code == 200
         found[0] = "slow"
         assert ready("pass", "warning") == ""
