@@ -27,6 +27,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.fields import (
     DURATION,
     SECRET,
+    URL,
     FieldValidationError,
     Section,
     SourcedValue,
@@ -91,8 +92,8 @@ _Staleness = Annotated[float, Meta(ge=0.1, le=3600.0)]
 _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
-_Url = Annotated[str, Meta(pattern="^(https?://.+)?$")]
-_Issuer = Annotated[str, Meta(pattern="^(https?://[^?#]+)?$")]
+_Url = Annotated[str, URL, Meta(pattern="^(https?://.+)?$")]
+_Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
 _Backend = Annotated[str, SECRET, Meta(pattern="^(rediss?://.+)?$")]

@@ -22,9 +22,13 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 
 from microos._base.duration import duration_seconds
+from microos._base.urls import redact_url
 
 SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
+
+URL = msgspec.Meta(extra={"url": True})
+"""Marks a URL, which is treated as a secret if it has userinfo or a query."""
 
 DURATION = msgspec.Meta(extra={"duration": True})
 """Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
@@ -54,7 +58,9 @@ class Section(msgspec.Struct, frozen=True, kw_only=True):
         """Show every field except the secrets."""
         kinds = get_type_hints(type(self), include_extras=True)
         fields = [
-            f"{name}={get_field(self, name)!r}" for name in kinds if not is_secret(kinds[name])
+            f"{name}={get_field(self, name)!r}"
+            for name in kinds
+            if not is_secret(kinds[name], get_field(self, name))
         ]
         return f"{type(self).__name__}({', '.join(fields)})"
 
@@ -143,7 +149,7 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
     try:
         return msgspec.convert(value, kind, strict=given.strict, dec_hook=_as_path)
     except msgspec.ValidationError:
-        found = "an invalid value (redacted)" if is_secret(kind) else repr(given.value)
+        found = "an invalid value (redacted)" if is_secret(kind, value) else repr(given.value)
         raise FieldValidationError(
             f"{name}{given.where}: expected {describe_type(kind)}, got {found}"
         ) from None
@@ -164,9 +170,10 @@ def unknown_field_error(
     return FieldValidationError(f"{name}{given.where}: no such setting; {advice}")
 
 
-def is_secret(kind: Any) -> bool:
-    """Return whether values of this type must be redacted."""
-    return get_origin(kind) is Annotated and any(meta is SECRET for meta in get_args(kind)[1:])
+def is_secret(kind: Any, value: object = "") -> bool:
+    """Return whether a value of this type must be redacted."""
+    marks = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
+    return SECRET in marks or (URL in marks and redact_url(str(value)) != str(value))
 
 
 def _is_duration(kind: Any) -> bool:
@@ -236,7 +243,7 @@ def to_commented_toml(value: Any) -> str:
         lines += ["", *_to_comment(about[name]), f"# {allowed[0].upper()}{allowed[1:]}."]
         if current is None:
             lines.append(f"# {field} is not set")
-        elif is_secret(kind) and current:
+        elif is_secret(kind, current) and current:
             lines.append(f"# {field} is set (redacted)")
         else:
             lines.append(f"{field} = {_to_toml(current)}")

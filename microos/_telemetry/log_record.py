@@ -13,6 +13,8 @@ from typing import Any
 
 import msgspec
 
+from microos._base.urls import redact_urls
+
 NAMES_MAX = 4096
 """The maximum number of cached node names. Any additional nodes are logged by ID instead."""
 
@@ -99,23 +101,23 @@ def _to_primitive(value: Any) -> Any:
     match value:
         case Enum():
             return value.name.lower()
-        case None | bool() | int() | float() | str():
+        case None | bool() | int() | float():
             return value
         case bytes():
             return value.hex()
         case tuple() | list() | set() | frozenset():
             return [_to_primitive(item) for item in value]
         case _:
-            return str(value)
+            return redact_urls(str(value))
 
 
 def safe_str(value: Any) -> str:
-    """Return `str(value)` as valid Unicode, or a placeholder if the conversion fails."""
+    """Return `str(value)` as valid Unicode without URL credentials, or else a placeholder."""
     try:
         text = str(value)
     except Exception as error:
         text = f"<unprintable {type(value).__name__}: {type(error).__name__}>"
-    return text.encode("utf-8", "backslashreplace").decode()
+    return redact_urls(text).encode("utf-8", "backslashreplace").decode()
 
 
 def escape_for_terminal(text: str) -> str:

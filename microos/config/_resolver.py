@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.urls import redact_url
 from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
@@ -218,7 +219,7 @@ class ConfigResolver:
                 self._source_failed(source, describe_error(error))
             self._kernel.tasks.on_start(partial(self._poll, source, reader, FILE_INTERVAL))
         if settings.url:
-            source = LocalSource("url", settings.url)
+            source = LocalSource("url", redact_url(settings.url))
             self._below.append(source)
             url = UrlReader(settings.url)
             self._kernel.tasks.on_start(partial(self._poll, source, url, settings.url_interval))

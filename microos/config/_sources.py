@@ -10,13 +10,15 @@ import time
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
-from urllib.request import HTTPRedirectHandler, Request, build_opener
+from urllib.parse import urlsplit
+from urllib.request import HTTPRedirectHandler, build_opener
 
 import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.extras import missing_extra
+from microos._base.urls import request_for
 from microos.config._layers import SourceReader, encode_documents
 
 TIMEOUT = 10.0
@@ -66,7 +68,7 @@ class UrlReader:
 
     def read(self) -> Documents:
         deadline = time.monotonic() + TIMEOUT
-        request = Request(self._url, headers=self._validators)
+        request = request_for(self._url, self._validators)
         try:
             with build_opener(_LimitedRedirectHandler).open(request, timeout=TIMEOUT) as response:
                 data = b""
@@ -77,7 +79,7 @@ class UrlReader:
                     if time.monotonic() > deadline:
                         raise TimeoutError(f"the request timed out after {TIMEOUT:g} s")
                 suffix = ".toml" if "toml" in response.headers.get_content_type() else ""
-                self._documents = parse(suffix or Path(self._url).suffix, data)
+                self._documents = parse(suffix or Path(urlsplit(self._url).path).suffix, data)
                 headers = (("If-None-Match", "ETag"), ("If-Modified-Since", "Last-Modified"))
                 self._validators = {
                     ask: value for ask, name in headers if (value := response.headers[name])

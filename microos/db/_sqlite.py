@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
+from microos._base.urls import redact_url
 from microos.db._backend import NEVER, FieldKind
 from microos.db._sql import SQLBackend
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
@@ -51,7 +52,8 @@ class SQLiteBackend(SQLBackend):
         path = url.removeprefix("sqlite://")
         if path and (not path.startswith("/") or path == "/"):
             raise ValueError(
-                f"invalid SQLite URL {url!r}: expected sqlite:///FILE (three slashes), or "
+                f"invalid SQLite URL {redact_url(url)!r}: "
+                "expected sqlite:///FILE (three slashes), or "
                 "sqlite:// for an in-memory database"
             )
         self._path = path.removeprefix("/") or ":memory:"

@@ -333,7 +333,9 @@ class GuardMiddleware:
         try:
             scope[TOKEN_SCOPE_KEY] = await run_in_threadpool(authenticate, scope, self._get_node)
         except (MicroosError, RuntimeError, ImportError) as error:
-            is_public = isinstance(error, UnauthorizedError) or getattr(error, "reason", "") == "provider"
+            is_public = (
+                isinstance(error, UnauthorizedError) or getattr(error, "reason", "") == "provider"
+            )
             response = _failure(error if is_public else UnavailableError(hide_error(error)))
             if response.status_code == 401:
                 response.headers["WWW-Authenticate"] = 'Basic realm="microos console"'

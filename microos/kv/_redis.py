@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from microos._base.extras import missing_extra
+from microos._base.urls import redact_url
 from microos.kv._server_bucket import BucketBackend, ServerBuckets
 
 WRITE_IF = """
@@ -33,9 +34,15 @@ class _RedisBucketBackend(BucketBackend):
         self.timeout = timeout
         self.errors = (redis.RedisError,)
         self.rejections = (redis.ResponseError,)
-        self._client: Any = redis.Redis.from_url(
-            url, socket_timeout=timeout, socket_connect_timeout=timeout
-        )
+        try:
+            self._client: Any = redis.Redis.from_url(
+                url, socket_timeout=timeout, socket_connect_timeout=timeout
+            )
+        except ValueError:  # The exception's message may contain part of the password.
+            raise ValueError(
+                f"invalid Redis URL {redact_url(url)!r}; expected redis://USER:PASSWORD@HOST:PORT/0 "
+                "with special characters percent-encoded"
+            ) from None
         self._write_if = self._client.register_script(WRITE_IF)
 
     def read(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
@@ -74,6 +81,7 @@ class RedisBuckets(ServerBuckets):
 
     Raises:
         ImportError: If the `redis` extra isn't installed.
+        ValueError: If `url` is invalid.
 
     Example:
         >>> server = microos.kv.RedisBuckets("redis://localhost:6379/0")

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.urls import redact_urls
 from microos._telemetry.identity import identity
 from microos._telemetry.log_record import LogRecord, escape_for_terminal, safe_str
 from microos._telemetry.span_recorder import current_span
@@ -146,7 +147,7 @@ class ConsoleFormatter(logging.Formatter):
         text = escape_for_terminal(
             "\n".join([f"{record.name}: {message_of(record)}", *tracebacks_of(record)])
         )
-        return f"{clock} {padded} {text}"
+        return f"{clock} {padded} {redact_urls(text)}"
 
 
 class EcsFormatter(logging.Formatter):
@@ -216,14 +217,14 @@ def tracebacks_of(record: logging.LogRecord) -> list[str]:
 
 
 def _encode_line(line: dict[str, Any]) -> str:
-    text = msgspec.json.encode(line).decode()
+    text = redact_urls(msgspec.json.encode(line).decode())
     while len(text) > limits.LOG_LINE_MAX:
         longest = max(line, key=lambda key: len(line[key]) if isinstance(line[key], str) else 0)
         if isinstance(line[longest], str) and len(line[longest]) > TEXT_MAX:
             line[longest] = f"{line[longest][: len(line[longest]) // 2]}…"
         else:  # No string is long enough to truncate, so drop half of the fields.
             line = dict(list(line.items())[: len(line) // 2])
-        text = msgspec.json.encode(line).decode()
+        text = redact_urls(msgspec.json.encode(line).decode())
     return text
 
 

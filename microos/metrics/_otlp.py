@@ -14,6 +14,7 @@ from importlib.metadata import version
 from typing import Any
 
 from microos._base.extras import missing_extra
+from microos._base.urls import redact_url
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.identity import identity
 from microos._telemetry.metric import START_TIME_NS
@@ -71,10 +72,10 @@ class OtlpExporter(PeriodicExporter):
     ) -> None:
         if endpoint and not endpoint.startswith(("http://", "https://")):
             raise ValueError(
-                f"invalid OTLP endpoint {endpoint!r}; expected an HTTP or HTTPS URL such as "
-                "http://127.0.0.1:4318"
+                f"invalid OTLP endpoint {redact_url(endpoint)!r}; expected an HTTP or HTTPS URL "
+                "such as http://127.0.0.1:4318"
             )
-        super().__init__(endpoint or "the collector", interval, registry)
+        super().__init__(redact_url(endpoint) or "the collector", interval, registry)
         self._url = f"{endpoint.rstrip('/')}/v1/metrics" if endpoint else None
         self._series: dict[Key, tuple[int, float]] = {}
         """The start time in nanoseconds and the last exported value of each series."""

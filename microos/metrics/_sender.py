@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Self
 
+from microos._base.urls import redact_urls
 from microos._telemetry.background_sender import PeriodicSender, flush
 from microos._telemetry.metric_registry import MetricFamily, Registry
 
@@ -49,6 +50,6 @@ class PeriodicExporter:
         _logger.warning(
             "cannot send metrics to %s: %s; retrying every %g s",
             self._target,
-            getattr(error, "strerror", None) or repr(error),
+            getattr(error, "strerror", None) or redact_urls(repr(error)),
             self._interval,
         )

@@ -30,6 +30,7 @@ from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._security.access import Authorizer, actor
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.log_record import safe_str
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._error_classes import has_application_errors, restore
@@ -479,7 +480,7 @@ def _interrupted_error(call: OutgoingCall, error: MicroosError) -> UncertainErro
     """
     return UncertainError(
         f"{call.endpoint}: the handler may have run, so retry the call only if it is idempotent; "
-        f"middleware failed after the request was sent: {type(error).__name__}: {error}",
+        f"middleware failed after the request was sent: {type(error).__name__}: {safe_str(error)}",
         reason="interrupted",
     )
 

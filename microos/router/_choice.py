@@ -18,6 +18,7 @@ from types import TracebackType
 
 from microos._base import shared_state
 from microos._base.clock import Clock
+from microos._base.urls import redact_urls
 from microos.discovery._discovery import Instance
 from microos.errors import UnavailableError
 from microos.router._explain import rank
@@ -103,7 +104,7 @@ class SelectedInstance:
     ) -> None:
         """Record the outcome. An exception counts as a failure of the instance."""
         if isinstance(error, Exception):
-            self._error = repr(error)
+            self._error = redact_urls(repr(error))
         with shared_state.lock:
             if error is None or isinstance(error, Exception):
                 self._end()

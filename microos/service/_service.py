@@ -192,7 +192,7 @@ class Service:
 
         Raises:
             TypeError: If `name`, `url`, `health` or `version` is not a string.
-            ValueError: If `name` is invalid or `url` is not an HTTP URL.
+            ValueError: If `name` is invalid or `url` is not an HTTP URL without credentials.
 
         Example:
             >>> billing = microos.Service.external("billing", "http://127.0.0.1:8080")

@@ -570,8 +570,8 @@ class _ErrorBoundary(NamedTuple):
         text = redact_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
         text = text[: limits.HANDLER_ERROR_LENGTH]
         # Truncate from the front, to keep the innermost frame and the error itself.
-        frames = redact_pydantic_input("".join(explained.format()))
-        frames = _replace_surrogates(frames)[-limits.TRACEBACK_LENGTH :]
+        frames = redact_pydantic_input(safe_str("".join(explained.format())))
+        frames = frames[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
@@ -595,8 +595,3 @@ def _microos_error_in(error: BaseException) -> MicroosError | None:
     if isinstance(error, BaseExceptionGroup):
         return next(filter(None, map(_microos_error_in, error.exceptions)), None)
     return error if isinstance(error, MicroosError) else None
-
-
-def _replace_surrogates(text: str) -> str:
-    """Replace characters that UTF-8 can't encode, such as a lone surrogate from a file name."""
-    return text.encode(errors="replace").decode()

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
-from urllib.request import Request, urlopen
+from urllib.request import urlopen
 
 import msgspec
 
+from microos._base.urls import redact_url, request_for
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
 from microos.settings import TraceSettings
@@ -71,7 +72,7 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
 
 def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
     headers = {"Content-Type": "application/json"}
-    urlopen(Request(url, zipkin_json(spans), headers), timeout=TIMEOUT).close()
+    urlopen(request_for(url, headers, zipkin_json(spans)), timeout=TIMEOUT).close()
 
 
 class ExportFailed(msgspec.Struct, frozen=True):
@@ -88,7 +89,7 @@ def start_exporter(url: str, send: Send, observe: Callable[[str, object], None])
     return BackgroundSender(
         "microos-trace",
         send,
-        lambda error: observe("traces", ExportFailed(url, str(error))),
+        lambda error: observe("traces", ExportFailed(redact_url(url), str(error))),
         capacity=TRACES_MAX,
         attempts=ATTEMPTS_MAX,
     )

@@ -1,0 +1,69 @@
+"""Keeps the credentials in URLs out of logs, traces and error messages.
+
+Source: OpenTelemetry's semantic conventions for `url.full`, which use the same placeholder.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from urllib.request import Request
+
+REDACTED = "REDACTED"
+
+# Matches end at quotes and backslashes, so that redacting a line of JSON leaves it valid. The
+# patterns are compiled on first use, to keep startup fast.
+_USERINFO = r'://[^\s/"\\]+@'
+_SECRET_PARAMETER = (
+    r"(?i)([?&](?=[\w.-]{0,40}(?:pass|pwd|secret|token|key|sig|auth|credential|code|jwt|session))"
+    r"""[\w.-]{1,60}=)[^\s&#"'\\]+"""
+)
+
+
+def redact_urls(text: str) -> str:
+    """Redact the userinfo and secret query parameters of all URLs and request paths in a text."""
+    if "://" in text:
+        text = re.sub(_USERINFO, f"://{REDACTED}@", text)
+    return re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text) if "?" in text else text
+
+
+def redact_url(url: str) -> str:
+    """Redact the userinfo and the entire query of one URL, which may be malformed."""
+    head, at, tail = url.rpartition("@")
+    if at:
+        scheme = re.match(r"[\w+.-]+://", head)
+        # After a question mark, the at sign may be part of either the password or the query.
+        url = f"{scheme[0] if scheme else ''}{REDACTED}{'' if '?' in head else at + tail}"
+    base, mark, _ = url.partition("?")
+    return f"{base}?{REDACTED}" if mark else base
+
+
+def request_for(url: str, headers: dict[str, str], body: bytes | None = None) -> Request:
+    """Return a urllib request that sends the URL's userinfo as Basic authentication.
+
+    urllib would treat the userinfo as part of the host, and quote the password in its error.
+
+    Raises:
+        ValueError: If the URL is malformed.
+    """
+    from base64 import b64encode
+    from urllib.parse import unquote, urlsplit
+    from urllib.request import Request
+
+    try:
+        parts = urlsplit(url)
+        _ = parts.port
+        is_valid = url.isprintable() and " " not in url
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise ValueError(f"invalid URL {redact_url(url)!r}; percent-encode its special characters")
+    request = Request(
+        parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), body, headers
+    )
+    if parts.username is not None:
+        login = unquote(f"{parts.username}:{parts.password or ''}").encode()
+        request.add_unredirected_header("Authorization", f"Basic {b64encode(login).decode()}")
+    return request
