@@ -22,7 +22,7 @@ from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.log_record import LogRecord
 from microos.errors import MicroosError
-from microos.event._events import GroupInfo
+from microos.event._delegated import GroupInfo
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.gossip.members import MemberState, listed_members
 from microos.kv._durable import DurableUsage

@@ -6,15 +6,28 @@
 An endpoint that isn't registered here rejects untrusted clients. A handler that is registered runs
 with the client as the current actor, so the checks that a feature makes for its own process apply
 to the client instead.
+
+Before a trusted node sends data to an untrusted client, it asks for that client's token with
+`identify`. Clients reveal their token only to trusted nodes, so they never send each other data
+directly.
 """
 
 from __future__ import annotations
 
-from microos._base.types import is_untrusted
+from math import inf
+
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
-from microos._security.access import POLICY_LOAD_TIMEOUT, Actor, ActorKind, Authorizer, on_behalf_of
+from microos._security.access import POLICY_LOAD_TIMEOUT, Actor, ActorKind, Authorizer, Identity, on_behalf_of
+from microos.errors import MicroosError, UnavailableError
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
+
+TOKEN = "microos.token"
+"""The endpoint at which an untrusted client presents its own token."""
+
+TOKEN_MAX_AGE = 1.0
+"""Seconds for which a presented token is reused. It is still verified on every use."""
 
 
 class ClientGateway:
@@ -23,6 +36,11 @@ class ClientGateway:
     def __init__(self, calls: CallDriver, access: Authorizer) -> None:
         self._calls = calls
         self._access = access
+        self._presented: dict[NodeId, tuple[str, str]] = {}
+        """The token and the service of each client that `identify` has recently asked."""
+        self._forget_at = -inf
+        if calls.request_token is not None:
+            calls.serve(TOKEN, self._present_token, while_draining=True)
 
     def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
         """Serve `endpoint` to untrusted clients. `handler` must authorize every request.
@@ -48,13 +66,41 @@ class ClientGateway:
         Raises:
             NoQuorumError: If this node hasn't loaded the policy yet.
         """
-        access = self._access
-        if not access.is_known:
-            await access.learn(POLICY_LOAD_TIMEOUT)
-        identity, token_error = await access.identify(call.token)
+        identity, token_error = await self._verify(call.token)
         if is_untrusted(call.caller):
             return Actor(identity, call.source, call.caller, token_error)
         kind: ActorKind = "command" if call.flags & COMMAND else "application"
         return Actor(
             identity, call.source, "", token_error, "console" if call.flags & CONSOLE else kind
         )
+
+    async def identify(self, client_id: NodeId, deadline: float) -> Actor:
+        """Identify an untrusted client, to find out what this node may send to it.
+
+        Raises:
+            UnavailableError: If the client doesn't respond by the deadline.
+        """
+        now = self._calls.scheduler.now()
+        if now >= self._forget_at:
+            self._presented, self._forget_at = {}, now + TOKEN_MAX_AGE
+        presented = self._presented.get(client_id)
+        if presented is None:
+            try:
+                reply = await self._calls.attempt(client_id, TOKEN, b"", deadline)
+            except MicroosError as error:
+                raise UnavailableError(f"the client did not present its token: {error}") from error
+            presented = reply.body.decode(errors="replace"), self._calls.service_of(client_id)
+            self._presented[client_id] = presented
+        token, service = presented
+        identity, token_error = await self._verify(token)
+        return Actor(identity, service, client_id, token_error)
+
+    async def _present_token(self, call: IncomingCall) -> bytes:
+        own = self._access.own
+        return b"" if own is None else own.token.encode()
+
+    async def _verify(self, token: str) -> tuple[Identity | None, str]:
+        access = self._access
+        if not access.is_known:
+            await access.learn(POLICY_LOAD_TIMEOUT)
+        return await access.identify(token)

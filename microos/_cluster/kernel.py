@@ -90,6 +90,7 @@ class Kernel:
         self.gateway = ClientGateway(calls, self.access)
         self.paths = transport.paths
         self.members = members = MemberDirectory(local, transport.gossip, self.registered)
+        self.access.may_announce = members.may_announce
         self.finder = finder = ClusterFinder(local, transport, members)
 
         self.log = log = ReplicatedLog(local, telemetry, members, lambda: self.readiness.reason())

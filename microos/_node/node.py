@@ -283,7 +283,7 @@ class Node(Handle):
         self.monitor = Monitor(kernel, kernel.name, self.discovery, host.checks(services))
         host.serve(self._services)
         self._subscribers = {
-            subscription.name: host.subscriber(endpoint)
+            subscription.name: host.subscriber(endpoint)._replace(patterns=subscription.patterns)
             for service in self._services
             for endpoint, subscription in service._subscribers
         }

@@ -40,6 +40,7 @@ from typing import Annotated, Any, Literal, NoReturn
 import msgspec
 
 from microos._base import limits
+from microos._base.types import NodeId
 from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
@@ -480,6 +481,18 @@ actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
 """The caller that this code is serving, or None if the application is acting for itself."""
 
 
+def current_client() -> str:
+    """Return the node ID of the untrusted client that this code is serving, if there is one."""
+    who = actor.get()
+    return "" if who is None else who.client
+
+
+def is_client_name(node_name: str) -> bool:
+    """Return whether a node name may be that of the untrusted client that this code is serving."""
+    # A client chooses its own name, but the name always ends with the start of its node ID.
+    return node_name.endswith(f"-{current_client()[:4]}")
+
+
 @contextmanager
 def on_behalf_of(caller: Actor | None) -> Iterator[None]:
     """Authorize the `with` block's operations for `caller`, or for this process if it is None."""
@@ -541,6 +554,8 @@ class Authorizer:
 
         It returns the new token, or an empty string if none is available by the deadline.
         """
+        self.may_announce: Callable[[NodeId, str], bool] = lambda node_id, service: False
+        """Returns whether a node's join token allows it to run a service."""
 
     def replace(self, rules: Iterable[Rule], mode: EnforcementMode) -> None:
         """Switch to a new set of rules and a new mode."""
@@ -639,6 +654,18 @@ class Authorizer:
         account = "" if who.identity is None else who.identity.name
         self._observe(AccessDenied(resource, account, who.source, reason, True))
         raise UnauthorizedError(f"{resource} is not available to this caller, because {reason}")
+
+    def runs(self, service: str) -> bool:
+        """Return whether the current actor may act as `service`. Admin operations never do."""
+        who = actor.get() or Actor(self.own, self.source)
+        if who.client and self.may_announce(NodeId(who.client), service):
+            return True
+        return bool(service) and service == who.source
+
+    def require_own_name(self, resource: str, node_name: str) -> None:
+        """Deny an untrusted client's command if it is attributed to another node."""
+        if not is_client_name(node_name):
+            self.reject(resource, f"it is attributed to another node, {node_name!r}")
 
     def allows(self, operation: str, name: str) -> bool:
         """Like `require`, but return False instead of raising."""

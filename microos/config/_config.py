@@ -108,9 +108,9 @@ class Config(Handle):
     """The cluster's dynamic configuration, available as `node.config`. Don't instantiate it.
 
     A *path* is a document name, optionally followed by dot-separated field names, as in
-    `orders.limits.per_minute`. Every node holds a replica of all documents, so the synchronous
-    methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may or may not
-    take effect.
+    `orders.limits.per_minute`. Every node holds a replica of the documents that it may read, so the
+    synchronous methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may
+    or may not take effect.
 
     Methods that take a path raise `LimitError` if the path is malformed or too long, and
     `UnauthorizedError` if the access policy denies the operation.
@@ -251,7 +251,8 @@ class Config(Handle):
     ) -> tuple[ConfigErrorDetail, ...]:
         """Validate a proposed document against every running process, without changing anything.
 
-        Each process checks the document against the types that it has declared with `value`.
+        Each process checks the document against the types that it has declared with `value`. This
+        requires read access to the document, and untrusted clients without it are not asked.
 
         Args:
             name: The name of a whole document.
@@ -267,8 +268,12 @@ class Config(Handle):
             TypeError: If the value can't be encoded.
         """
         require_seconds("timeout", timeout)
-        errors, _ = await in_node(self._values.check(name, _encode_value(name, value), timeout))
-        return errors
+        return await in_node(self._check(name, _encode_value(name, value), timeout))
+
+    async def _check(self, name: str, data: bytes, timeout: float) -> tuple[ConfigErrorDetail, ...]:
+        # Validation errors can quote the stored values that the document is merged with.
+        self._cluster.require_read(DEFAULT, document_name(name))
+        return (await self._values.check(name, data, timeout))[0]
 
     async def _check_write(
         self, path: str, value: Any, *, if_version: int | None, secret: bool, timeout: float
@@ -280,7 +285,10 @@ class Config(Handle):
         would raise.
         """
         data = _encode_value(path, value)
-        command = self._cluster.build_command(path, data, DEFAULT, if_version, "", secret)
+        self._cluster.require_write(DEFAULT, parse_path(path)[0])
+        command = await self._cluster.build_command(
+            path, data, DEFAULT, if_version, "", secret, self._clock.now() + timeout
+        )
         current = self._cluster.machine.get(DEFAULT, command.name)
         proposed = self._cluster.machine.preview(command)
         assert proposed is not None
@@ -388,7 +396,7 @@ class Config(Handle):
             secrets: How to return secrets, as for `read`. Defaults to `"masked"`.
         """
         name = parse_path(path)[0]
-        self._cluster.require("config.read", namespace, name)
+        self._cluster.require_read(namespace, name)
         return tuple(
             ConfigVersion(
                 name,
@@ -430,16 +438,14 @@ class Config(Handle):
         Raises:
             RejectedError: If `version` is not in the history.
         """
-        parse_path(path)
+        self._cluster.require_write(namespace, parse_path(path)[0])
         require_seconds("timeout", timeout)
         deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
         data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
         remaining = max(0.0, deadline - self._clock.now())
-        return await self._cluster.write(
-            path, data, namespace, remaining, if_version=if_version, reason=reason
-        )
+        return await self._cluster.commit(path, data, namespace, remaining, if_version, reason)
 
     def audit(
         self,
@@ -455,7 +461,8 @@ class Config(Handle):
     ) -> tuple[AuditRecord, ...]:
         """Return the audit records of the documents that this process may read, newest first.
 
-        Every node retains the latest 10,000 records. By default, the records are not filtered.
+        Every node retains the latest 10,000 records, and an untrusted client the latest 1,000 that
+        it may read. By default, the records are not filtered.
 
         Args:
             name: Only include changes to this document.
@@ -514,7 +521,7 @@ class Config(Handle):
         if not path:
             return tuple(source for source, _ in self._resolver.layers(""))
         name = parse_path(path)[0]
-        self._cluster.require("config.read", DEFAULT, name)
+        self._cluster.require_read(DEFAULT, name)
         return tuple(
             msgspec.structs.replace(
                 source, value=self._cluster.value_at(path, DEFAULT, documents, "masked")

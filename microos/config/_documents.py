@@ -1,36 +1,40 @@
 """The cluster's layer of the configuration: reading and changing its replicated documents.
 
 Every change passes through `ClusterDocuments.write`, which checks authorization and prevents
-secrets from being replaced by plaintext. `_machine.py` applies the change on every node.
+secrets from being replaced by plaintext. `_machine.py` applies the change on every node. For an
+untrusted client, a member repeats these checks and encrypts the secrets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import encode_in_order
-from microos._base.hlc import HybridClock
+from microos._base.codec import Decoder, encode_in_order
+from microos._base.hlc import HybridClock, to_unix_time
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import actor
 from microos._values import UNTYPED
 from microos._values.tags import MARKER
+from microos.config._access import document_resource, require_write
 from microos.config._layers import (
     merge,
 )
-from microos.config._machine import ConfigMachine
-from microos.config._messages import DeleteDocument, PatchDocument, PutDocument
-from microos.config._paths import DEFAULT, parse_path
+from microos.config._machine import ConfigMachine, decode_plain
+from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
+from microos.config._paths import document_name, parse_path
 from microos.config._secrets import (
     SecretsMode,
     contains_mask,
+    decrypt_secrets,
     encrypt_secret,
     is_encrypted,
     may_contain_secrets,
@@ -41,8 +45,22 @@ from microos.config._secrets import (
 )
 from microos.errors import ConflictError, RejectedError
 
+if TYPE_CHECKING:
+    from microos._cluster.consensus.queries import MemberQuery
+
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
+
+CLOCK_SKEW_MAX = 300.0
+"""Seconds by which the time of an untrusted client's change may differ from a member's clock."""
+
+
+class _EncryptRequest(msgspec.Struct, frozen=True, array_like=True):
+    """An untrusted client's request to encrypt a secret that it is about to store."""
+
+    namespace: str
+    path: str
+    data: bytes
 
 
 class ClusterDocuments:
@@ -60,19 +78,27 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.machine = ConfigMachine()
+        self.machine.check_client_write = self._check_client_write
+        self.machine.decrypt_secrets = partial(decrypt_secrets, kernel.keyring)
+        if not kernel.settings.client:
+            _ = self._encryption
         kernel.machines.register(self.machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
 
-    def require(self, operation: str, namespace: str, name: str) -> None:
-        """Raise `UnauthorizedError` unless the policy allows this operation on a document."""
+    def require_read(self, namespace: str, name: str) -> None:
+        """Raise `UnauthorizedError` unless the caller may read a document."""
         if self._access.guards_data:
-            self._access.require(operation, _resource(namespace, name))
+            self._access.require("config.read", document_resource(namespace, name))
+
+    def require_write(self, namespace: str, name: str) -> None:
+        """Raise `UnauthorizedError` unless the caller may change a document."""
+        require_write(self._access, namespace, name)
 
     def may_read(self, namespace: str, name: str) -> bool:
         """Return whether the policy allows this process to read a document."""
         return not self._access.guards_data or self._access.allows(
-            "config.read", _resource(namespace, name)
+            "config.read", document_resource(namespace, name)
         )
 
     def value_at(
@@ -85,9 +111,18 @@ class ClusterDocuments:
         return UNTYPED.convert(plain, "document")
 
     def plain_at(
-        self, path: str, namespace: str, documents: list[bytes], secrets: SecretsMode
+        self,
+        path: str,
+        namespace: str,
+        documents: list[bytes],
+        secrets: SecretsMode,
+        proposed: Mapping[bytes, bytes] = {},
     ) -> Any:
-        """Like `value_at`, but return the stored representation, with its type tags."""
+        """Like `value_at`, but return the stored representation, with its type tags.
+
+        Args:
+            proposed: On an untrusted client, the plaintexts of secrets that aren't stored yet.
+        """
         if not documents:
             return None
         value, has_secrets = None, False
@@ -95,7 +130,11 @@ class ClusterDocuments:
             has_secrets = has_secrets or may_contain_secrets(document)
             value = merge(value, msgspec.msgpack.decode(document))
         if has_secrets:
-            return resolve(value, path, secret_reader(secrets, self._kernel.keyring, namespace))
+            plaintexts = self.machine.plaintexts if self._kernel.local.is_untrusted else None
+            if proposed and plaintexts is not None:
+                plaintexts = {**plaintexts, **proposed}
+            reader = secret_reader(secrets, self._kernel.keyring, namespace, plaintexts)
+            return resolve(value, path, reader)
         for field in path.split(".")[1:]:
             value = value.get(field) if isinstance(value, dict) else None
         return value
@@ -112,12 +151,30 @@ class ClusterDocuments:
         secret: bool = False,
     ) -> int:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
-        command = self.build_command(path, data, namespace, if_version, reason, secret)
+        self.require_write(namespace, parse_path(path)[0])
+        return await self.commit(path, data, namespace, timeout, if_version, reason, secret)
+
+    async def commit(
+        self,
+        path: str,
+        data: bytes | None,
+        namespace: str,
+        timeout: float,
+        if_version: int | None,
+        reason: str = "",
+        secret: bool = False,
+    ) -> int:
+        """Like `write`, for a change that has already been authorized."""
         require_seconds("timeout", timeout)
+        deadline = self._clock.now() + timeout
+        command = await self.build_command(
+            path, data, namespace, if_version, reason, secret, deadline
+        )
+        timeout = max(0.0, deadline - self._clock.now())
         with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
             return (await self._kernel.log.execute(ConfigMachine, command, timeout=timeout)).version
 
-    def build_command(
+    async def build_command(
         self,
         path: str,
         data: bytes | None,
@@ -125,17 +182,22 @@ class ClusterDocuments:
         if_version: int | None,
         reason: str,
         secret: bool,
-    ) -> PutDocument | PatchDocument | DeleteDocument:
-        """Validate and authorize a write, and return its command for the Raft log."""
+        deadline: float,
+    ) -> ConfigCommand:
+        """Validate a write, and return its command for the Raft log."""
         name, *fields = parse_path(path)
         if data is not None:
             self.protect_secrets(path, data, namespace, is_secret=secret)
-            data = self._encrypt(path, namespace, data) if secret else data
-        self.require("config.write", namespace, name)
+            if secret and self._kernel.local.is_untrusted:
+                decode_plain(data)
+                request = _EncryptRequest(namespace, path, data)
+                data = await self._encryption.query(request, deadline)
+            elif secret:
+                data = self._encrypt(path, namespace, data)
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
         require_str("reason", reason)
-        metadata = if_version, self._author(), self._hlc.tick(self._clock.wall()), reason
+        metadata = if_version, _author(self._node_name), self._hlc.tick(self._clock.wall()), reason
         if data is None:
             return DeleteDocument(namespace, name, tuple(fields), *metadata)
         if fields:
@@ -202,6 +264,49 @@ class ClusterDocuments:
             )
         return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, path)
 
+    @cached_property
+    def _encryption(self) -> MemberQuery[_EncryptRequest, bytes]:
+        """The endpoint at which members encrypt the secrets of untrusted clients."""
+        from microos._cluster.consensus.queries import MemberQuery  # Few clients need it.
+
+        def authorize(request: _EncryptRequest) -> None:
+            self.require_write(request.namespace, parse_path(request.path)[0])
+            decode_plain(request.data)  # Readers rely on a secret being well-formed.
+
+        async def encrypt(request: _EncryptRequest) -> bytes:
+            return self._encrypt(request.path, request.namespace, request.data)
+
+        return MemberQuery(
+            self._kernel,
+            "microos.config.encrypt",
+            Decoder[_EncryptRequest](_EncryptRequest),
+            Decoder[bytes](bytes),
+            encrypt,
+            authorize=authorize,
+        )
+
+    def _check_client_write(self, command: ConfigCommand) -> None:
+        """Reject an untrusted client's change if it would mislead the audit trail or readers."""
+        access, resource = self._access, f"config.write/{command.name}"
+        if command.name != document_name(command.name):
+            raise RejectedError(f"invalid document name {command.name!r}: dots are not allowed")
+        node_name = command.author.rpartition("@")[2]
+        access.require_own_name(resource, node_name)
+        if command.author not in (node_name, _author(node_name)):
+            access.reject(resource, f"it is attributed to another account, {command.author!r}")
+        skew = abs(to_unix_time(command.hlc) - self._clock.wall())
+        if skew > CLOCK_SKEW_MAX:
+            access.reject(resource, f"the client's clock is off by {skew:.0f} s; synchronize it")
+        if isinstance(command, PutDocument):
+            path, data = command.name, command.document
+        elif isinstance(command, PatchDocument):
+            path, data = ".".join((command.name, *command.path)), command.value
+        else:
+            return
+        decode_plain(data)
+        # A client with write-only access can't see the secrets that it would overwrite.
+        self.protect_secrets(path, data, command.namespace, is_secret=False)
+
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
         keyring, entropy = self._kernel.keyring, self._kernel.runtime.entropy
@@ -213,18 +318,15 @@ class ClusterDocuments:
             new = reencrypt_secrets(old, keyring, entropy, *item.key)
             if new != old:
                 stamp = self._hlc.tick(self._clock.wall())
-                metadata = item.version, self._author(), stamp, "re-encrypt with the new secret"
+                metadata = (
+                    item.version,
+                    _author(self._node_name),
+                    stamp,
+                    "re-encrypt with the new secret",
+                )
                 command = PutDocument(*item.key, encode_in_order(new), *metadata)
                 with suppress(ConflictError):  # A concurrent write has already used the new secret.
                     await self._kernel.log.execute(ConfigMachine, command, timeout=TIMEOUT)
-
-    def _author(self) -> str:
-        """Return this node's name, prefixed with the acting account during an admin operation."""
-        acting = actor.get()
-        if acting is None or acting.identity is None:
-            return self._node_name
-        account = acting.identity.name[: limits.LABEL_LENGTH - len(self._node_name) - 1]
-        return f"{account}@{self._node_name}"
 
     def _unclaimed(self) -> HandoverBacklog | None:
         """Return a handover backlog if the documents would be lost when the last nodes stop."""
@@ -240,7 +342,10 @@ class ClusterDocuments:
         )
 
 
-def _resource(namespace: str, name: str) -> str:
-    """Return a document's resource name in the policy. `orders@billing` counts as `orders`."""
-    name = name.partition("@")[0]
-    return name if namespace == DEFAULT else f"{namespace}:{name}"
+def _author(node_name: str) -> str:
+    """Return a node's name, prefixed with the account on whose behalf this code is acting."""
+    acting = actor.get()
+    if acting is None or acting.identity is None:
+        return node_name
+    account = acting.identity.name[: limits.LABEL_LENGTH - len(node_name) - 1]
+    return f"{account}@{node_name}"

@@ -18,16 +18,22 @@ library's limits or on the depth of the caller's stack.
 """
 
 from collections import deque
+from collections.abc import Callable
+from functools import cache
+from itertools import islice
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.hlc import to_unix_time
 from microos._base.types import Revision, SessionId, Version, pack_position
+from microos._security.access import Authorizer
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._values.tags import is_tag, mark_as_set
+from microos.config._access import document_resource, is_built_in, require_write
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -56,6 +62,8 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
+    plaintexts: dict[bytes, bytes] = {}
+    """In a view, the plaintext of each secret by ciphertext. Always empty in a snapshot."""
 
 
 class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
@@ -65,9 +73,13 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     name = "config"
 
     def __init__(self) -> None:
-        self._clear()
-
-    def _clear(self) -> None:
+        self.check_client_write: Callable[[ConfigCommand], None] = do_nothing
+        """Makes the checks on an untrusted client's command that need more than this state."""
+        self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = lambda *_: {}
+        """Given a namespace, a name and a document, returns its plaintexts by ciphertext."""
+        self.plaintexts: dict[bytes, bytes] = {}
+        """On an untrusted client, the plaintexts from the current view and the previous one."""
+        self._latest_plaintexts: dict[bytes, bytes] = {}
         self._documents: dict[_Key, StoredDocument] = {}
         self._deleted: dict[_Key, StoredDocument] = {}
         """Tombstones of deleted documents, oldest first."""
@@ -222,6 +234,37 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Return a document's latest version, which may be a tombstone or version 0."""
         return self._documents.get(key) or self._deleted.get(key, _NEVER_WRITTEN)
 
+    # Untrusted clients.
+
+    def authorize(self, command: ConfigCommand, access: Authorizer) -> None:
+        require_write(access, command.namespace, command.name)
+        _validate(command)
+        self.check_client_write(command)
+
+    def view(self, access: Authorizer) -> _ConfigState:
+        """Return the documents that a client may read, with their history and their secrets."""
+
+        @cache
+        def may_see(namespace: str, name: str) -> bool:
+            return access.may_see("config.read", document_resource(namespace, name))
+
+        documents = [
+            item if may_see(*item.key) else msgspec.structs.replace(item, author="", reason="")
+            for item in (*self._documents.values(), *self._deleted.values())
+            if may_see(*item.key) or is_built_in(*item.key)
+        ]
+        documents.sort(key=lambda item: item.revision)
+        earlier = [item for item in self._earlier.values() if may_see(*item.key)]
+        plaintexts: dict[bytes, bytes] = {}
+        for item in (*documents, *earlier):
+            if may_see(*item.key):
+                plaintexts |= self.decrypt_secrets(*item.key, item.document)
+        records = (each for each in reversed(self.audit) if may_see(each.namespace, each.target))
+        audit = AuditTrail(limits.CLIENT_AUDIT_RECORDS)
+        for record in reversed(list(islice(records, limits.CLIENT_AUDIT_RECORDS))):
+            audit.append(record)
+        return _ConfigState(tuple(documents), audit.snapshot(), tuple(earlier), plaintexts)
+
     # Snapshots and invariants.
 
     def dump(self) -> _ConfigState:
@@ -231,13 +274,20 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return _ConfigState(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
 
     def load(self, state: _ConfigState) -> None:
-        audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
-        self._clear()
-        self.audit = audit
+        # Other threads keep reading meanwhile, so fill the tables before they become visible.
+        loaded = ConfigMachine()
+        loaded.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)
         for item in state.documents:
-            self._store(item)
+            loaded._store(item)
         for item in state.earlier:
-            self._add_to_history(item)
+            loaded._add_to_history(item)
+        # A thread that has just fetched a document from the previous view still needs its secrets.
+        self.plaintexts = self._latest_plaintexts | state.plaintexts
+        self._latest_plaintexts = state.plaintexts
+        self._documents, self._deleted = loaded._documents, loaded._deleted
+        self._earlier, self._earlier_of = loaded._earlier, loaded._earlier_of
+        self._bytes, self._earlier_bytes = loaded._bytes, loaded._earlier_bytes
+        self.audit = loaded.audit
 
     def check(self) -> None:
         """Assert all invariants, in time proportional to the size of the state."""
@@ -302,7 +352,7 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
         case DeleteDocument():
             return None if current is None else _delete_field(current.document, command.path)
         case PatchDocument():
-            return _set_field(current, (command.name, *command.path), _decode_plain(command.value))
+            return _set_field(current, (command.name, *command.path), decode_plain(command.value))
 
 
 def _set_field(current: StoredDocument | None, path: tuple[str, ...], value: Any) -> bytes:
@@ -353,10 +403,10 @@ def _delete_field(document: bytes, path: tuple[str, ...]) -> bytes:
 
 
 def _canonical(data: bytes) -> bytes:
-    return encode_in_order(_decode_plain(data))
+    return encode_in_order(decode_plain(data))
 
 
-def _decode_plain(data: bytes) -> Any:
+def decode_plain(data: bytes) -> Any:
     """Decode and validate a plain value.
 
     All failures use the same message, because replicas with different library versions may report

@@ -27,7 +27,7 @@ from microos.config._layers import (
     encode_documents,
     nest_by_path,
 )
-from microos.config._messages import DocumentChanged
+from microos.config._messages import DocumentChanged, StoredDocument
 from microos.config._paths import DEFAULT, parse_path
 from microos.config._typed import parse_assignments
 from microos.errors import LimitError
@@ -74,6 +74,8 @@ class ConfigResolver:
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._machine = self.cluster.machine
         self._watches = WatchRegistry()
+        self._in_view: set[StoredDocument] = set()
+        """On an untrusted client, the documents in the previous view."""
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
         self._below: list[LocalSource] = []
@@ -105,7 +107,7 @@ class ConfigResolver:
         """
         name = parse_path(path)[0]
         if self._access.guards_data:
-            self.cluster.require("config.read", namespace, name)
+            self.cluster.require_read(namespace, name)
         documents = self._in_cluster(namespace, name)
         if namespace == DEFAULT and (self._below or self._above):
             return [
@@ -265,14 +267,22 @@ class ConfigResolver:
     def _on_event(self, event: object) -> None:
         match event:
             case DocumentChanged():
-                key = f"{event.namespace}/{event.name}"
-                self._watches.notify(key)
-                base, at, _ = key.partition("@")
-                if at:
-                    self._watches.notify(base)
+                self._notify_document(event.namespace, event.name)
+            case MachineRestored() if self._kernel.local.is_untrusted:
+                # An untrusted client restores a view whenever any document in it changes.
+                before, self._in_view = self._in_view, set(self._machine.documents())
+                for key in sorted({item.key for item in before ^ self._in_view}):
+                    self._notify_document(*key)
             case MachineRestored():
                 for key in self._watches:
                     self._watches.notify(key)
+
+    def _notify_document(self, namespace: str, name: str) -> None:
+        """Notify the watchers of a document in the cluster's layer."""
+        self._watches.notify(f"{namespace}/{name}")
+        base, at, _ = name.partition("@")
+        if at:
+            self._watches.notify(f"{namespace}/{base}")
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         waiting, bound = self._watches.waiting, len(self._watches) * limits.WATCH_QUEUE

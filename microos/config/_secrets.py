@@ -2,8 +2,9 @@
 
     {"password": {"microos.sealed": key ID + nonce + ciphertext}}
 
-A secret is decrypted only in the process that reads it. The Raft log, snapshots, history, audit
-trail and CLI output contain either the ciphertext or the placeholder `(secret)`.
+A secret is decrypted only in the process that reads it, or, for an untrusted client, by the member
+that sends it the document. The Raft log, snapshots, history, audit trail and CLI output contain
+either the ciphertext or the placeholder `(secret)`.
 
 Each ciphertext is bound to its namespace, document and field, so copying it to a path that other
 accounts may read doesn't reveal it. As in the policy, `db@billing` counts as the document `db`.
@@ -11,7 +12,8 @@ accounts may read doesn't reveal it. As in the policy, `db@billing` counts as th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
@@ -70,8 +72,32 @@ def reencrypt_secrets(
     return map_secrets(document, [name], reencrypt)
 
 
-def secret_reader(secrets: SecretsMode, keyring: Keyring | None, namespace: str) -> SecretReader:
-    """Return the function that `resolve` applies to each secret in a namespace."""
+def decrypt_secrets(
+    keyring: Keyring | None, namespace: str, name: str, document: bytes
+) -> dict[bytes, bytes]:
+    """Return the plaintext of each secret in a document that can be decrypted, by ciphertext."""
+    plaintexts: dict[bytes, bytes] = {}
+    if keyring is not None and may_contain_secrets(document):
+
+        def collect(secret: Any, location: Sequence[str]) -> None:
+            with suppress(DecryptionError):  # The client reports the error if it reads the secret.
+                plaintexts[secret[FIELD]] = _decrypt(secret, keyring, _context(namespace, location))
+
+        map_secrets(msgspec.msgpack.decode(document), [name], collect)
+    return plaintexts
+
+
+def secret_reader(
+    secrets: SecretsMode,
+    keyring: Keyring | None,
+    namespace: str,
+    plaintexts: Mapping[bytes, bytes] | None = None,
+) -> SecretReader:
+    """Return the function that `resolve` applies to each secret in a namespace.
+
+    Args:
+        plaintexts: On an untrusted client, the result of `decrypt_secrets` on a member.
+    """
 
     def read_secret(value: Any, location: Sequence[str]) -> Any:
         if secrets == "masked":
@@ -79,6 +105,13 @@ def secret_reader(secrets: SecretsMode, keyring: Keyring | None, namespace: str)
         if secrets == "encrypted":
             return value
         path = ".".join(location)
+        if plaintexts is not None:
+            if value[FIELD] not in plaintexts:
+                raise RejectedError(
+                    f"config {path!r} cannot be decrypted by the cluster, because it was copied "
+                    "from another path, altered, or encrypted with a retired key; set it again"
+                )
+            return msgspec.msgpack.decode(plaintexts[value[FIELD]])
         if keyring is None:
             raise RejectedError(
                 f"config {path!r} cannot be decrypted because no cluster secret is configured; "

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache, partial
-from typing import Any, Generic, TypeVar
+from functools import cached_property, lru_cache, partial
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.arguments import require_seconds
@@ -20,24 +21,33 @@ from microos._base.handle import (
     caller_executor,
     in_caller,
     in_node,
+    run_inline,
 )
+from microos._base.types import NodeId, is_untrusted
 from microos._base.watch import Watch
-from microos._cluster.calls.broadcast import call_all
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
 from microos._values import Codec, InvalidValueError, codec_of
+from microos.config._access import document_resource
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
 )
+from microos.config._machine import decode_plain
 from microos.config._paths import DEFAULT, document_name
 from microos.config._resolver import ConfigResolver
 from microos.config._secrets import (
+    decrypt_secrets,
     may_contain_secrets,
 )
 from microos.config._typed import convert_to_declared
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
+from microos.gossip.members import GossipMember, MemberState, listed_members
+
+if TYPE_CHECKING:
+    from microos._cluster.consensus.queries import MemberQuery
 
 T = TypeVar("T")
 
@@ -100,12 +110,8 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         return _ValueSnapshot(data, cluster.machine.version_of(namespace, document_name(path)))
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
-        await self._resolver.cluster.write(
-            self._path,
-            after.data,
-            self._namespace,
-            self._time_left(deadline),
-            if_version=before.version,
+        await self._resolver.cluster.commit(
+            self._path, after.data, self._namespace, self._time_left(deadline), before.version
         )
 
     async def release(self) -> None:
@@ -184,7 +190,7 @@ class ConfigValue(Handle, Generic[T]):
     def version(self) -> int:
         """The document's version in the local replica."""
         name = document_name(self._path)
-        self._cluster.require("config.read", self._namespace, name)
+        self._cluster.require_read(self._namespace, name)
         return self._cluster.machine.version_of(self._namespace, name)
 
     @in_caller
@@ -226,15 +232,23 @@ class ConfigValue(Handle, Generic[T]):
             UnavailableError: If every attempt conflicted with another writer, or too many updates
                 are queued. Nothing was changed.
             NoQuorumError, UncertainError, OverloadedError: As for `Config.set`.
+            UnauthorizedError: Unless the caller may both read and write the document.
             TypeError: If `change` returns a value that is not of the declared type.
         """
         require_seconds("timeout", timeout)
-        return await in_node(self._update(change, timeout, caller_executor()))
+        return await in_node(self._authorize_and_update(change, timeout, caller_executor()))
 
-    async def _update(self, change: Callable[[T], T], timeout: float, run: Executor) -> T:
-        # Check authorization now rather than at write time, because the current value is exposed to
-        # the `change` callback.
-        self._cluster.require("config.write", self._namespace, document_name(self._path))
+    async def _authorize_and_update(
+        self, change: Callable[[T], T], timeout: float, run: Executor
+    ) -> T:
+        self._cluster.require_write(self._namespace, document_name(self._path))
+        self._cluster.require_read(self._namespace, document_name(self._path))
+        return await self._update(change, timeout, run)
+
+    async def _update(
+        self, change: Callable[[T], T], timeout: float, run: Executor = run_inline
+    ) -> T:
+        """Like `update`, but without authorization, for the changes that microos itself makes."""
         results: list[T] = []
 
         def apply_change(before: _ValueSnapshot) -> _ValueSnapshot:
@@ -293,7 +307,20 @@ class ConfigValue(Handle, Generic[T]):
 CHECK_ENDPOINT = "microos.config.faults"
 """The endpoint at which every node validates a proposed document against its declared types."""
 
-_decode_check: Decoder[tuple[str, bytes]] = Decoder(tuple[str, bytes])
+CHECK_TIMEOUT_MAX = 30.0
+"""The most seconds that a member waits for each node on behalf of an untrusted client."""
+
+_Check = tuple[str, bytes, dict[bytes, bytes]]
+"""A document's name and contents and, for an untrusted client, the plaintexts of its secrets."""
+_Proposal = tuple[str, bytes, float]
+"""The arguments of `DeclaredValues.check`."""
+_Verdict = tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]
+"""The validation errors, and the names of the nodes that didn't respond."""
+
+_decode_check: Decoder[_Check] = Decoder(_Check)
+_decode_errors: Decoder[list[ConfigErrorDetail]] = Decoder(
+    Annotated[list[ConfigErrorDetail], msgspec.Meta(max_length=limits.CONFIG_VALUES)]
+)
 
 
 class DeclaredValues:
@@ -320,6 +347,8 @@ class DeclaredValues:
         )
         self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
+        if not kernel.settings.client:
+            _ = self._proposals
 
     def declare(self, path: str, of: type[T], namespace: str) -> ConfigValue[T]:
         """Return the handle for a path and type."""
@@ -334,27 +363,71 @@ class DeclaredValues:
             self._declared.append(value)
         return value
 
-    async def check(
-        self, name: str, data: bytes, timeout: float
-    ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
-        """Ask every node to validate an encoded document. See `Config.check`.
-
-        Returns:
-            The validation errors, and the names of the nodes that didn't respond.
-        """
+    async def check(self, name: str, data: bytes, timeout: float) -> _Verdict:
+        """Ask every node to validate an encoded document. See `Config.check`."""
+        kernel = self._kernel
         self._resolver.cluster.protect_secrets(name, data, DEFAULT, is_secret=False)
-        responses, missing = await call_all(
+        if not kernel.local.is_untrusted:
+            return await self._ask_all((name, data, timeout))
+        timeout = min(timeout, CHECK_TIMEOUT_MAX)
+        deadline = kernel.runtime.clock.now() + timeout + TIMEOUT
+        return await self._proposals.query((name, data, timeout), deadline)
+
+    @cached_property
+    def _proposals(self) -> MemberQuery[_Proposal, _Verdict]:
+        """The endpoint at which a member runs `check` for an untrusted client."""
+        from microos._cluster.consensus.queries import MemberQuery  # Few clients need it.
+
+        def authorize(proposal: _Proposal) -> None:
+            self._kernel.access.require("config.read", document_resource(DEFAULT, proposal[0]))
+            decode_plain(proposal[1])
+
+        timeout = Annotated[float, msgspec.Meta(ge=0, le=CHECK_TIMEOUT_MAX)]
+        return MemberQuery(
             self._kernel,
-            CHECK_ENDPOINT,
-            encode((name, data)),
-            tuple[ConfigErrorDetail, ...],
-            timeout,
+            "microos.config.check",
+            Decoder[_Proposal](tuple[str, bytes, timeout]),
+            Decoder[_Verdict](_Verdict),
+            self._ask_all,
+            wait=CHECK_TIMEOUT_MAX,
+            authorize=authorize,
         )
+
+    async def _ask_all(self, proposal: _Proposal) -> _Verdict:
+        name, data, timeout = proposal
+        deadline = self._kernel.runtime.clock.now() + timeout
+        members = [
+            m for m in listed_members(self._kernel.members.all()) if m.state is not MemberState.LEFT
+        ]
+        responses: dict[str, list[ConfigErrorDetail]] = {}
+
+        async def ask(member: GossipMember) -> None:
+            with suppress(MicroosError):  # The node is reported as missing.
+                responses[member.node_id] = await self._ask(member.node_id, name, data, deadline)
+
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                if member.state is not MemberState.DEAD:
+                    nursery.start_soon(ask, member)
         unique = dict.fromkeys(error for errors in responses.values() for error in errors)
-        return tuple(unique), missing
+        return tuple(unique), tuple(sorted({m.name for m in members if m.node_id not in responses}))
+
+    async def _ask(
+        self, node_id: NodeId, name: str, data: bytes, deadline: float
+    ) -> list[ConfigErrorDetail]:
+        """Have one node validate a document, unless it is a client that may not read it."""
+        kernel, plaintexts = self._kernel, {}
+        if is_untrusted(node_id):
+            with on_behalf_of(await kernel.gateway.identify(node_id, deadline)):
+                if not kernel.access.may_see("config.read", document_resource(DEFAULT, name)):
+                    return []
+            plaintexts = decrypt_secrets(kernel.keyring, DEFAULT, name, data)
+        body = encode((name, data, plaintexts))
+        reply = await kernel.calls.attempt(node_id, CHECK_ENDPOINT, body, deadline)
+        return _decode_errors(reply.body)
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:
-        name, document = _decode_check(call.body)
+        name, document, plaintexts = _decode_check(call.body)
         found = []
         for declared in tuple(self._declared):
             if document_name(declared._path) != name.partition("@")[0]:
@@ -362,7 +435,7 @@ class DeclaredValues:
             documents = self._resolver.documents_with(name, document, declared._environment)
             if documents is not None:
                 plain = self._resolver.cluster.plain_at(
-                    declared._path, DEFAULT, documents, "decrypted"
+                    declared._path, DEFAULT, documents, "decrypted", plaintexts
                 )
                 error = await self._executor(partial(declared._validation_error, plain))
                 found += [error] if error else []

@@ -323,7 +323,7 @@ class ServedDatabase:
                     )
             return {**known, self.name: DatabaseAssignment(id, self._node)}
 
-        await self._assignments.update(change, timeout=CLAIM_TIMEOUT)
+        await self._assignments._update(change, CLAIM_TIMEOUT)
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the request queue's statistics for `node.statistics()`."""

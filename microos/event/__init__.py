@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.event._events import EventReader, Events, GroupInfo, Topic
+    from microos.event._delegated import GroupInfo
+    from microos.event._events import EventReader, Events, Topic
     from microos.event._machine import Retention
     from microos.event._record import Event
     from microos.event._topic import StartPosition

@@ -23,11 +23,13 @@ from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
+from microos._security.access import actor
 from microos._telemetry.durations import SpanDurations
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
+from microos.event._delegated import DelegatedOperations, GroupInfo, require_retry
 from microos.event._group_machine import ConsumerGroup, DeleteGroup, GroupMachine
 from microos.event._log import EventLog
 from microos.event._machine import Retention, SetRetention
@@ -52,7 +54,9 @@ from microos.event._topic import (
     check_patterns,
     check_publishable,
     check_topic,
+    may_read,
     require_read,
+    require_write,
 )
 from microos.event._transient import MessageBus, MessageFailed
 
@@ -66,31 +70,6 @@ RETRY_DELAY = 1.0
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
-
-
-class GroupInfo(msgspec.Struct, frozen=True):
-    """The status of a consumer group, as returned by `Events.groups`.
-
-    Example:
-        >>> mailer = microos.Service("mailer")
-        >>> @mailer.on("order.placed", group="mailer", durable=True)
-        ... async def confirm(order: str) -> None: ...
-        >>> await node.wait_ready()
-        >>> (group,) = await node.event.groups()
-        >>> group.name, group.patterns, len(group.consumers), group.lag
-        ('mailer', ('order.placed',), 1, 0)
-    """
-
-    name: str
-    """The name of the group, as passed to `Service.on`."""
-    patterns: tuple[str, ...]
-    """The topic patterns that the group consumes."""
-    consumers: tuple[str, ...]
-    """The node name of each consumer in the group."""
-    lag: int
-    """The number of events that the group hasn't handled yet, capped at 10,000."""
-    failing: int
-    """The number of unhandled events that have failed at least once and are being retried."""
 
 
 class Events(Handle):
@@ -130,6 +109,14 @@ class Events(Handle):
             "Time to store events.",
             "topic",
         )
+        self._delegated = DelegatedOperations(
+            kernel,
+            self._store,
+            self._consumer_groups.machine,
+            self._publish_dead_letter,
+            self._retry,
+            self._all_groups,
+        )
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -154,7 +141,7 @@ class Events(Handle):
 
     def _require_write(self, topic: str) -> None:
         """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
-        self._access.require("event.write", topic)
+        require_write(self._access, topic)
 
     async def _append(
         self, topic: str, records: Sequence[EventRecord], timeout: float
@@ -260,6 +247,9 @@ class Events(Handle):
 
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
         """Publish a dead letter for an event that `group` failed to handle."""
+        if self._kernel.local.is_untrusted:
+            await self._delegated.publish_dead_letter(group, letter)
+            return
         record = letter.record(group)
         await self._append(record.topic, [record], TIMEOUT)
 
@@ -278,12 +268,18 @@ class Events(Handle):
 
         Raises:
             ValueError: If `topic` is invalid or contains a wildcard.
-            UnauthorizedError: If the caller isn't allowed to publish to the topic.
+            UnauthorizedError: If the caller isn't allowed to publish to the topic, or to read its
+                dead letters.
             NoQuorumError, UncertainError, LimitError: As for `Topic.publish`.
         """
         check_topic(topic)
         topic = topic.removesuffix(DEAD_LETTER_SUFFIX)
-        self._require_write(topic)
+        require_retry(self._access, topic)
+        if self._kernel.local.is_untrusted:
+            return await self._delegated.retry(topic, timeout)
+        return await self._retry(topic, timeout)
+
+    async def _retry(self, topic: str, timeout: float) -> int:
         letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
         first = await self._store.search(letters, limit=1)
         if not first.events:
@@ -311,13 +307,9 @@ class Events(Handle):
 
     def _readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
         """Filter out the events that the caller isn't allowed to read."""
-        if not self._access.guards_data:
+        if not self._access.guards_data and actor.get() is None:
             return events
-        return [
-            found
-            for found in events
-            if self._access.allows("event.read", decode_record(found.record).topic)
-        ]
+        return [each for each in events if may_read(self._access, decode_record(each.record).topic)]
 
     async def search(
         self,
@@ -471,15 +463,22 @@ class Events(Handle):
     async def groups(self, *, timeout: float = inf) -> list[GroupInfo]:
         """Return the status and lag of every consumer group, sorted by name.
 
+        Other services' groups are omitted unless the caller may read their topics.
+
         Args:
             timeout: Seconds to wait for the result. By default there is no limit.
 
         Raises:
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
-        found = sorted(self._consumer_groups.machine.groups.items())
         with self._read_timeout("groups", timeout):
-            return [await self._group_info(name, group) for name, group in found]
+            if self._kernel.local.is_untrusted:
+                return await self._delegated.groups()
+            return self._delegated.visible_groups(await self._all_groups())
+
+    async def _all_groups(self) -> list[GroupInfo]:
+        found = sorted(self._consumer_groups.machine.groups.items())
+        return [await self._group_info(name, group) for name, group in found]
 
     async def _group_info(self, name: str, group: ConsumerGroup) -> GroupInfo:
         progress = [partition.progress for partition in group.partitions]
@@ -512,6 +511,8 @@ class Events(Handle):
         Raises:
             ConflictError: If the group still has consumers.
             RejectedError: If there is no such group.
+            UnauthorizedError: If the caller may not read the group's topics, or if the group
+                belongs to another service and the caller lacks the scope `microos:event:write`.
             NoQuorumError: If there is no leader, so nothing was deleted.
             UncertainError: If the group may or may not have been deleted.
         """
@@ -520,6 +521,8 @@ class Events(Handle):
                 f"consumer group {group!r} does not exist; run `microos event groups` to list the "
                 "existing groups"
             )
+        if not self._kernel.local.is_untrusted:
+            self._consumer_groups.machine.authorize_deletion(group, self._access)
         await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
     async def retention(
@@ -549,6 +552,8 @@ class Events(Handle):
         Raises:
             TypeError, ValueError: If an argument is invalid. Nothing is changed.
             RejectedError: If you set quotas while events are stored in Redis.
+            UnauthorizedError: If a change requires the scope `microos:event:write`, and the caller
+                lacks it.
             NoQuorumError: If there is no leader, so nothing was changed.
             UncertainError: If the change may or may not have been applied.
         """
@@ -566,6 +571,8 @@ class Events(Handle):
             if quota >= 1 << 62:
                 raise ValueError(f"retention: the quota for {topic!r} is too large: {quota}")
         command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
+        if command != SetRetention():
+            self._access.require_scope("event.retention", "microos:event:write")
         return await self._store.set_retention(command, timeout=timeout)
 
 

@@ -16,6 +16,9 @@ A consumer whose node is shutting down receives no new partitions, and each part
 releases is reassigned immediately. Because such a consumer has stopped delivering events, the end
 of its session isn't counted as a crash.
 
+A group belongs to the service that created it. Trusted nodes may share a group between services,
+but not if the creator or the joining consumer is an untrusted client.
+
 This state machine never accesses the events themselves, so consumer groups work with any event
 store.
 """
@@ -27,9 +30,11 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import SessionId
-from microos.errors import ConflictError, LimitError
+from microos._security.access import Authorizer, current_client
+from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
+from microos.event._topic import check_patterns, rejecting_invalid_topics, require_read
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
@@ -87,6 +92,10 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     patterns: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] = ()
     platform_after: _Position = 0
     """A new group also skips the events on platform topics up to this position."""
+    service: _Text = ""
+    """The service that declares the consumer's handler."""
+    client_id: _Text = ""
+    """The consumer's node ID if it is an untrusted client, whose view must include the group."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -115,7 +124,10 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The empty result of every successful command."""
+    """The result of every successful command."""
+
+    has_created: bool = False
+    """Whether the command created its group."""
 
 
 Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup
@@ -141,6 +153,8 @@ class GroupPartition(msgspec.Struct, array_like=True):
 
 class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
+    client_id: str = ""
+    """See `JoinGroup`."""
     last_commit: int = 0
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
@@ -156,6 +170,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     partitions: list[GroupPartition]
     platform_after: int = 0
     """The group skips the events on platform topics up to this position."""
+    service: str = ""
+    """The service that created the group."""
+    is_untrusted: bool = False
+    """Whether an untrusted client created the group, and so chose its first offsets."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -221,7 +239,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Apply one command from an open session. Cost: O(consumers in the group)."""
         match command:
             case JoinGroup():
+                is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
+                return GroupCommandApplied(is_new)
             case LeaveGroup(name, consumer):
                 self._remove(name, ((session, consumer),), events)
             case CommitOffsets():
@@ -243,8 +263,20 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             partitions = [
                 GroupPartition(PartitionProgress(n, body.position)) for n in range(PARTITIONS)
             ]
-            group = ConsumerGroup(body.patterns, [], partitions, body.platform_after)
-            self.groups[body.group] = group
+            group = self.groups[body.group] = ConsumerGroup(
+                body.patterns,
+                [],
+                partitions,
+                body.platform_after,
+                body.service,
+                bool(body.client_id),
+            )
+        # `authorize` can't decide this, because it may run before the group has been created.
+        if group.service != body.service and (group.is_untrusted or body.client_id):
+            raise UnauthorizedError(
+                f"consumer group {body.group!r} belongs to another service; use a different group "
+                "name, or delete the group with `microos event delete-group`"
+            )
         if group.consumers and set(group.patterns) != set(body.patterns):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
             # consumer weren't subscribed to the event's topic.
@@ -261,7 +293,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 reason="count",
             )
         if group.consumer(consumer) is None:
-            group.consumers.append((consumer, _ConsumerState(body.node)))
+            group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
@@ -372,6 +404,43 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if group is None:
             return {}
         return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
+
+    # Untrusted clients.
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        group, resource = self.groups.get(command.group), f"consumer group {command.group!r}"
+        # A client may always leave, and commands affect only the consumers of their own session.
+        match command:
+            case JoinGroup():
+                with rejecting_invalid_topics():
+                    check_patterns(command.patterns)
+                require_read(access, command.patterns)
+                access.require_own_name(resource, command.node)
+                if command.client_id != current_client() or not access.runs(command.service):
+                    access.reject(resource, "the consumer is attributed to another node or service")
+            case CommitOffsets() if group is not None:
+                require_read(access, group.patterns)
+            case DeleteGroup():
+                self.authorize_deletion(command.group, access)
+
+    def authorize_deletion(self, name: str, access: Authorizer) -> None:
+        """Raise `UnauthorizedError` unless the current actor may delete a group."""
+        group = self.groups.get(name)
+        if group is not None:
+            require_read(access, group.patterns)
+        if group is None or not access.runs(group.service):
+            access.require_scope("event.delete_group", "microos:event:write")
+
+    def view(self, access: Authorizer) -> _GroupSnapshot:
+        """Return the groups in which a client consumes. It asks a member about the others."""
+        client_id = current_client()
+        return _GroupSnapshot(
+            {
+                name: group
+                for name, group in self.groups.items()
+                if any(state.client_id == client_id for _, state in group.consumers)
+            }
+        )
 
     # Snapshots and invariants.
 

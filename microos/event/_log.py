@@ -11,8 +11,9 @@ from other nodes.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 
+import msgspec
 import trio
 
 from microos._base import limits
@@ -36,6 +37,7 @@ from microos.event._publisher import EventPublisher
 from microos.event._record import StoredEvent
 from microos.event._replication import ChunkReplication
 from microos.event._store import READ, EventPage, EventStore, ReadEventsRequest
+from microos.event._topic import check_patterns, may_read, rejecting_invalid_topics, require_read
 from microos.raft.composite import MachineRestored
 
 DISK_RESERVE = 256 * limits.MIB
@@ -54,6 +56,19 @@ CHUNK_CACHE_SIZE = 8
 """The maximum number of decoded chunks that are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
+
+
+class _ReadableEvents(EventFilter, frozen=True, kw_only=True):
+    """A filter that also excludes the topics that the current actor may not read.
+
+    Filtering the result instead would let a client probe for keys in those topics, by watching the
+    position at which each page ends.
+    """
+
+    is_readable: Callable[[str], bool]
+
+    def matches_topic(self, topic: str) -> bool:
+        return super().matches_topic(topic) and self.is_readable(topic)
 
 
 class EventLog:
@@ -78,6 +93,7 @@ class EventLog:
         """Whether the files of expired chunks may still be on disk."""
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
+        kernel.gateway.serve(READ, self._serve_untrusted_read, while_draining=True)
         if self.machine.keeps_files:
             kernel.machines.on_snapshot(self._store.save)
             kernel.tasks.on_start(self._manage_disk_space)
@@ -131,6 +147,13 @@ class EventLog:
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
+        page = await self._read_locally(after, event_filter, until)
+        return page or await self._remote.read(after, event_filter, until=until)
+
+    async def _read_locally(
+        self, after: int, event_filter: EventFilter, until: float
+    ) -> EventPage | None:
+        """Like `read`, but return None if this node doesn't store the log."""
         if after < self.machine.last or self._clock.now() >= until:
             # Yield to the scheduler explicitly, because this path may skip the wait below.
             await trio.lowlevel.checkpoint()
@@ -145,7 +168,7 @@ class EventLog:
                     await self._changed.wait()
             else:
                 return EventPage((), after)
-        return await self._remote.read(after, event_filter, until=until)
+        return None
 
     async def _next_page(self, after: int, event_filter: EventFilter) -> EventPage:
         """Return the next page of matching events, which may be empty."""
@@ -236,21 +259,43 @@ class EventLog:
 
     async def _serve_read(self, call: IncomingCall) -> bytes:
         """Serve a read or search request from a node that has no local event log."""
-        if not self._kernel.log.is_local:
+        request = _decode_request(call.body)
+        return encode(await self._respond(request, request.event_filter))
+
+    async def _serve_untrusted_read(self, call: IncomingCall) -> bytes:
+        kernel, request = self._kernel, _decode_request(call.body)
+        with rejecting_invalid_topics():
+            check_patterns(request.event_filter.patterns)
+        client = await kernel.gateway.authenticate(call)
+        if client.token_error:
+            # Filtering for an anonymous reader would make a consumer skip its events.
+            kernel.access.reject("the event log", client.token_error)
+        require_read(kernel.access, request.event_filter.patterns)
+        readable = _ReadableEvents(
+            *msgspec.structs.astuple(request.event_filter),
+            is_readable=cache(partial(may_read, kernel.access)),
+        )
+        with kernel.access_control.until_rules_change():
+            page = await self._respond(request, readable)
+            if await kernel.gateway.authenticate(call) == client:
+                return encode(page)
+        raise UnavailableError("the client's permissions changed during the read; try again")
+
+    async def _respond(self, request: ReadEventsRequest, event_filter: EventFilter) -> EventPage:
+        if request.after is not None:
+            until = self._clock.now() + request.wait
+            page = await self._read_locally(request.after, event_filter, until)
+        elif self._kernel.log.is_local:
+            page = await self.search(
+                event_filter, limit=request.limit, offset=request.offset, reverse=request.reverse
+            )
+        else:
+            page = None
+        if page is None:
             raise UnavailableError(
                 "the event log is not available on this node; try another member"
             )
-        request = _decode_request(call.body)
-        if request.after is not None:
-            until = self._clock.now() + request.wait
-            return encode(await self.read(request.after, request.event_filter, until=until))
-        page = await self.search(
-            request.event_filter,
-            limit=request.limit,
-            offset=request.offset,
-            reverse=request.reverse,
-        )
-        return encode(page)
+        return page
 
     # Closed chunks.
 

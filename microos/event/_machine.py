@@ -25,10 +25,12 @@ import msgspec
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.types import SessionId, pack_position
+from microos._security.access import Authorizer, is_client_name
 from microos.errors import LimitError, OverloadedError
 from microos.event._chunk import EventChunk, decode_chunk
 from microos.event._ids import IdWindow, IdWindowSnapshot
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
+from microos.event._topic import require_publishable
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
@@ -321,6 +323,23 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
             closed = self.closed.popleft()
             self._size -= closed.size
             events.append(ChunkRemoved(closed))
+
+    # Untrusted clients.
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        match command:
+            case PublishEvents():
+                records = map(decode_record, command.records)
+                for topic, origin in dict.fromkeys((each.topic, each.origin) for each in records):
+                    require_publishable(access, topic)
+                    if not (access.runs(origin) or is_client_name(origin)):
+                        # A database's outbox relays the events of other services.
+                        access.require_scope("event.publish", "microos:event:write")
+            case SetRetention():
+                kind = "read" if command == SetRetention() else "write"
+                access.require_scope("event.retention", f"microos:event:{kind}")
+            case _:
+                super().authorize(command, access)
 
     # This node's cache of closed chunks, which is not part of the replicated state.
 

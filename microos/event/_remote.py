@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, NoMemberError
+from microos.errors import MicroosError, NoMemberError, UnauthorizedError
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._publisher import EventPublisher
@@ -68,6 +68,7 @@ class RemoteLog:
 
         Raises:
             MicroosError: If no member responds in time.
+            UnauthorizedError: If this is an untrusted client, and the member denied the request.
         """
         deadline = self._clock.now() + request.wait + RESPONSE_TIMEOUT
         flags = LONG_POLL if request.wait else 0
@@ -85,6 +86,8 @@ class RemoteLog:
                     )
                     return _decode(reply.body)
                 member = self._kernel.log.followed
+            except UnauthorizedError:
+                raise
             except MicroosError:
                 member = None
                 if self._clock.now() + RETRY_DELAY >= deadline:

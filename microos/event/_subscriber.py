@@ -54,6 +54,7 @@ from microos.event._group_machine import (
     Command,
     CommitOffsets,
     GroupChanged,
+    GroupCommandApplied,
     GroupMachine,
     JoinGroup,
     LeaveGroup,
@@ -73,6 +74,7 @@ from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
     DurableSubscription,
+    may_read,
     require_read,
 )
 from microos.event._transient import MessageFailed, MessageSubscriber
@@ -397,17 +399,27 @@ class GroupConsumer:
         name, patterns, start = self.declared.group, self.declared.patterns, self.declared.start
         if start is None and all(pattern.startswith(PLATFORM_PREFIX) for pattern in patterns):
             start = "latest"
-        is_new = name not in self._groups.machine.groups
         end = await self._store.end()
         after, platform_after = end if start == "latest" else 0, 0 if start else end
-        join = JoinGroup(name, self._number, after, self._groups.name, patterns, platform_after)
-        await self._submit(session, join)
+        service, local = self.declared.name.rpartition(".")[0], self._kernel.local
+        client_id = local.node_id if local.is_untrusted else ""
+        join = JoinGroup(
+            name,
+            self._number,
+            after,
+            self._groups.name,
+            patterns,
+            platform_after,
+            service,
+            client_id,
+        )
+        joined = await self._submit(session, join)
         group = self._groups.machine.groups.get(name)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
             return  # The session has ended, or this node stalled and is leaving the group.
         self._filter = group.event_filter()
-        if is_new and group.consumers[0][0] == consumer:
+        if joined.has_created:
             self._kernel.tasks.spawn(partial(self._log_backlog, after, end))
 
     async def _log_backlog(self, after: int, end: int) -> None:
@@ -416,6 +428,8 @@ class GroupConsumer:
         while after < end:
             try:
                 page = await self._store.read(after, self._filter, until=self._clock.now())
+            except UnauthorizedError:
+                break
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
@@ -462,7 +476,7 @@ class GroupConsumer:
             return True
         return self._leases.stopping.is_reached or self._has_stalled
 
-    async def _submit(self, session: NodeSession, command: Command) -> None:
+    async def _submit(self, session: NodeSession, command: Command) -> GroupCommandApplied:
         """Commit a command, retrying until it is either applied or rejected."""
         while True:
             try:
@@ -474,9 +488,16 @@ class GroupConsumer:
                     at_leader=not self._can_read,
                 )
                 break
+            except UnauthorizedError:
+                raise
             except MicroosError:
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-        GroupMachine.unwrap(data)
+        return GroupMachine.unwrap(data)
+
+    def _leave_denied(self) -> None:
+        """Leave the group because a member has denied a request. Rejoining reports the reason."""
+        self._has_stalled = True
+        self.notify()
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
@@ -512,7 +533,9 @@ class GroupConsumer:
                 until = self._clock.now() + READ_WAIT
                 try:
                     page = await self._store.read(after, event_filter, until=until)
-                except MicroosError:
+                except MicroosError as error:
+                    if isinstance(error, UnauthorizedError):
+                        self._leave_denied()
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if page is None:
                 continue
@@ -545,6 +568,8 @@ class GroupConsumer:
             report = CommitOffsets(self.declared.group, self._number, number, progress, still_owned)
             try:
                 await self._submit(session, report)
+            except UnauthorizedError:
+                self._leave_denied()  # The next owner redelivers whatever wasn't committed.
             except MicroosError:
                 session.end("revoked")  # This cancels `_consume`.
             core.committed()
@@ -622,8 +647,7 @@ class GroupConsumer:
             record.metadata.get(FAILED_GROUP) not in (None, "", self.declared.group)
         ):
             return None  # This retried dead letter is addressed to another group.
-        access = self._kernel.access
-        if access.guards_data and not access.allows("event.read", record.topic):
+        if not may_read(self._kernel.access, record.topic):
             return None
         deadline = self._clock.now() + subscriber.timeout
         try:

@@ -8,16 +8,22 @@
 
 A wildcard pattern matches platform topics only if it starts with `microos.`, and matches dead
 letter topics only if it ends with `.dlq`.
+
+Access to a dead letter topic also requires the same access to its source topic, because it contains
+that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,
+so admin operations and untrusted clients need a scope to read them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Literal
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_str
-from microos._security.access import Authorizer
+from microos._security.access import ADMIN_READ, Authorizer, actor
+from microos.errors import RejectedError, UnauthorizedError
 
 PLATFORM_PREFIX = "microos."
 """The prefix of platform topics, which are reserved for events published by microos itself."""
@@ -65,11 +71,11 @@ def check_publishable(topic: str) -> None:
         TypeError, ValueError: As for `check_topic`, or if `topic` is a platform topic.
     """
     check_topic(topic)
-    if topic.startswith(PLATFORM_PREFIX):
-        raise ValueError(
-            f"cannot publish to {topic!r}: the prefix {PLATFORM_PREFIX!r} is reserved for "
-            "internal use"
-        )
+    for prefix in (PLATFORM_PREFIX, "microos:"):
+        if topic.startswith(prefix):
+            raise ValueError(
+                f"cannot publish to {topic!r}: the prefix {prefix!r} is reserved for internal use"
+            )
 
 
 def check_patterns(patterns: Sequence[str]) -> None:
@@ -99,11 +105,61 @@ def check_patterns(patterns: Sequence[str]) -> None:
 def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
     """Raise `UnauthorizedError` unless the caller may read every non-wildcard topic.
 
-    Wildcard patterns aren't checked here, because each matching event is authorized individually.
+    Wildcard patterns aren't checked against the rules here, because each matching event is
+    authorized individually.
     """
     for pattern in patterns:
-        if "*" not in pattern:
-            access.require("event.read", pattern)
+        if "*" not in pattern or pattern.startswith(PLATFORM_PREFIX):
+            _require_read(access, pattern)
+
+
+def may_read(access: Authorizer, topic: str) -> bool:
+    """Return whether the caller may read a topic."""
+    if access.guards_data or actor.get() is not None:
+        try:
+            _require_read(access, topic)
+        except UnauthorizedError:
+            return False
+    return True
+
+
+def _require_read(access: Authorizer, topic: str) -> None:
+    for name in _with_sources(topic):
+        if not name.startswith(PLATFORM_PREFIX):
+            access.require("event.read", name)
+        elif actor.get() is not None:
+            names_data = name.startswith(("microos.config.", "microos.lock."))
+            access.require_scope("event.search", ADMIN_READ if names_data else "microos:node:read")
+
+
+def require_write(access: Authorizer, topic: str) -> None:
+    """Raise `UnauthorizedError` unless the caller may publish to a topic."""
+    for name in _with_sources(topic):
+        access.require("event.write", name)
+
+
+def _with_sources(topic: str) -> Iterator[str]:
+    """Yield a topic and, if it holds dead letters, the topic that they came from."""
+    yield topic
+    while topic.endswith(DEAD_LETTER_SUFFIX):
+        topic = topic.removesuffix(DEAD_LETTER_SUFFIX)
+        yield topic
+
+
+@contextmanager
+def rejecting_invalid_topics() -> Iterator[None]:
+    """Turn the `ValueError` for an invalid topic in a client's request into a rejection."""
+    try:
+        yield
+    except ValueError as error:
+        raise RejectedError(str(error)) from error
+
+
+def require_publishable(access: Authorizer, topic: str) -> None:
+    """Raise `RejectedError` unless an untrusted client may publish to a topic."""
+    with rejecting_invalid_topics():
+        check_topic(topic)
+    require_write(access, topic)
 
 
 def _check(text: str, what: str) -> None:

@@ -9,6 +9,11 @@ acknowledged all earlier messages. Otherwise, the message is buffered and sent i
 Authorization is enforced at both ends. The receiver identifies the sending service from the
 connection and drops any message that the service isn't allowed to publish.
 
+An untrusted client exchanges messages only with trusted nodes, which check both its service and its
+token. Messages between two untrusted clients therefore pass through a member:
+
+    untrusted publisher ─▶ trusted node: may it write? ─▶ may it read? ─▶ untrusted subscriber
+
 Delivery is at most once: a message is lost if the subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
 subscription receive no traffic.
@@ -30,11 +35,12 @@ from microos._base.arguments import require_str
 from microos._base.codec import Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import is_in_trace
 from microos._values import InvalidValueError, codec_of
@@ -44,6 +50,7 @@ from microos.errors import (
     LimitError,
     MicroosError,
     RemoteProtocolError,
+    UnauthorizedError,
     UnavailableError,
 )
 from microos.event._topic import (
@@ -51,13 +58,19 @@ from microos.event._topic import (
     PLATFORM_PREFIX,
     check_patterns,
     check_publishable,
+    may_read,
+    require_publishable,
     require_read,
+    require_write,
     topic_matches,
 )
 
 T = TypeVar("T")
 
 ENDPOINT = "microos.messages"
+RELAY_ENDPOINT = "microos.messages.relay"
+"""The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
+
 SERVICE = "microos.subscriptions"
 """The pseudo-service under which the subscriptions of `MessageBus.subscribe` are announced."""
 
@@ -91,6 +104,8 @@ class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
     value: msgspec.Raw
     span: bytes = b""
     """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
+    client_id: str = ""
+    """The untrusted client that published the message, set by the node that authorized it."""
 
 
 class Message(msgspec.Struct, Generic[T], frozen=True):
@@ -131,6 +146,8 @@ class MessageSubscriber(NamedTuple):
     """Seconds after which the handler is cancelled."""
     value_type: Any
     """The type of the handler's first parameter."""
+    patterns: tuple[str, ...] = ()
+    """The topics on which the handler accepts transient messages."""
 
 
 class _SubscriptionTarget(NamedTuple):
@@ -164,10 +181,11 @@ class _MessageOutbox(msgspec.Struct, eq=False):
     """Whether backpressure has timed out, which suspends it until the node responds again."""
 
 
-_decode: Decoder[list[MessageEnvelope]] = Decoder(
-    Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
-)
+_Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)]
+_decode: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
+_decode_relayed: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
 _decode_rejected: Decoder[list[int]] = Decoder(list[int])
+"""Decodes the indexes of a batch's rejected messages. `~index` marks an unreadable message."""
 _array_1, _array_2 = b"\x91", b"\x92"
 """The MessagePack headers of arrays with one and two elements."""
 
@@ -207,6 +225,8 @@ class MessageBus:
             "topic",
         )
         kernel.calls.serve_inline(ENDPOINT, self._receive)
+        if not kernel.local.is_untrusted:
+            kernel.gateway.serve(RELAY_ENDPOINT, self._relay)
         # Register this callback after service discovery's, so that the service catalog is updated
         # first.
         kernel.members.on_change(self._targets.clear)
@@ -220,7 +240,7 @@ class MessageBus:
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
         if self.access.guards_data:
-            self.access.require("event.write", topic)
+            require_write(self.access, topic)
         packed = msgspec.Raw(data)
         if len(packed) > limits.MESSAGE_MAX:
             raise LimitError(
@@ -321,17 +341,67 @@ class MessageBus:
         """Send an outbox's unsent messages in a single call."""
         batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
         outbox.calls += 1
-        self._kernel.calls.post(
-            outbox.node_id,
-            ENDPOINT,
-            encode([envelope for envelope, _ in batch]),
-            self._clock.now() + TIMEOUT,
-            partial(self._on_response, outbox, batch),
-            gather=True,
-        )
+        kernel, node_id = self._kernel, outbox.node_id
+        envelopes, deadline = [envelope for envelope, _ in batch], self._clock.now() + TIMEOUT
+        done = partial(self._on_response, outbox, batch)
+        if node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
+            kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
+        elif kernel.local.is_untrusted:
+            relay_id = kernel.log.followed if is_untrusted(node_id) else node_id
+            if relay_id is None:
+                kernel.calls.scheduler.call_soon(partial(done, UnavailableError("no member")))
+            else:
+                body = encode((node_id, envelopes))
+                kernel.calls.post(relay_id, RELAY_ENDPOINT, body, deadline, done, gather=True)
+        else:
+
+            async def deliver() -> None:
+                try:
+                    rejected = await self._deliver(node_id, dict(enumerate(envelopes)), deadline)
+                except MicroosError as error:
+                    done(error)
+                else:
+                    done(rejected)
+
+            kernel.tasks.spawn(deliver)
+
+    async def _relay(self, call: IncomingCall) -> bytes:
+        """Deliver the messages that an untrusted client is allowed to publish."""
+        node_id, envelopes = _decode_relayed(call.body)
+        allowed = {}
+        for index, envelope in enumerate(envelopes):
+            try:
+                require_publishable(self.access, envelope.topic)
+            except UnauthorizedError:
+                self._kernel.runtime.counters["messages.forbidden"] += 1
+                continue
+            # A forwarded event has a header, so it can be slightly larger than a message.
+            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + limits.KIB:
+                self._kernel.runtime.counters["messages.lost"] += 1
+            else:
+                allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)
+        with on_behalf_of(None):
+            deadline = min(call.deadline, self._clock.now() + TIMEOUT)
+            return encode(await self._deliver(node_id, allowed, deadline))
+
+    async def _deliver(
+        self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
+    ) -> list[int]:
+        """Send a node the messages that it may read. See `_decode_rejected` for the result."""
+        readable = envelopes
+        if is_untrusted(node_id):
+            with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
+                readable = {n: e for n, e in envelopes.items() if may_read(self.access, e.topic)}
+        rejected = [~index for index in envelopes if index not in readable]
+        if readable:
+            body = encode(list(readable.values()))
+            reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
+            declined = {*_decode_rejected(reply.body)} if reply.body else ()
+            rejected += [index for n, index in enumerate(readable) if n in declined]
+        return rejected
 
     def _on_response(
-        self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome
+        self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome | list[int]
     ) -> None:
         """Process an acknowledgment, resending rejected messages to other group members."""
         outbox.calls -= 1
@@ -340,8 +410,15 @@ class MessageBus:
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
-                rejected = {*_decode_rejected(outcome.body)} if outcome.body else ()
-                failed = [waiting for n, waiting in enumerate(batch) if n in rejected]
+                if not isinstance(outcome, list):
+                    outcome = _decode_rejected(outcome.body) if outcome.body else []
+                if rejected := {*outcome}:
+                    # A message that its only subscriber may not read doesn't count as lost.
+                    failed = [
+                        (envelope, others)
+                        for n, (envelope, others) in enumerate(batch)
+                        if n in rejected or (others and ~n in rejected)
+                    ]
             except RemoteProtocolError:
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
         elif isinstance(outcome, UnavailableError):
@@ -384,18 +461,20 @@ class MessageBus:
         name = envelope.subscription
         reader, subscriber = self._readers.get(name), self._subscribers.get(name)
         if self.access.guards_data and not (
-            self._may_send(envelope.topic, sender)
+            (envelope.client_id or self._may_send(envelope.topic, sender))
             # Readers perform their own authorization check, using the account on whose behalf they
             # are reading.
-            and (reader is not None or self.access.allows("event.read", envelope.topic))
+            and (reader is not None or may_read(self.access, envelope.topic))
         ):
             self._kernel.runtime.counters["messages.forbidden"] += 1
             return True
         # Check the topic, because the subscription name may have been reused since the node
-        # restarted.
+        # restarted, and because a publisher is authorized only for the topic that it names.
         if reader is not None and reader.matches(envelope.topic):
             has_room = reader.put(envelope)
-        elif subscriber is None:
+        elif subscriber is None or not any(
+            topic_matches(pattern, envelope.topic) for pattern in subscriber.patterns
+        ):
             return False
         else:
             has_room = self._running[name] < limits.MESSAGES_RUNNING
@@ -438,6 +517,7 @@ class MessageBus:
             else (_array_1 + value)
         )
         deadline = self._clock.now() + subscriber.timeout
+        sender = NodeId(envelope.client_id or sender)
         incoming = IncomingCall(
             name, arguments, sender, deadline, 1, NO_METADATA, 0, envelope.span, is_own=True
         )
@@ -599,5 +679,5 @@ class MessageReader(ClosableIterator[Message[T]]):
                 await inbox.changed.park()
             envelope = inbox.waiting.popleft()
             inbox.waiting_bytes -= len(envelope.value)
-            if not self._access.guards_data or self._access.allows("event.read", envelope.topic):
+            if may_read(self._access, envelope.topic):
                 return envelope

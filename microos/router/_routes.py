@@ -204,7 +204,7 @@ class Routes(Handle):
             return {**splits, service: reduced} if splits.get(service) == shares else splits
 
         try:
-            splits = await self._value.update(change, timeout=ANALYSIS_INTERVAL)
+            splits = await self._value._update(change, ANALYSIS_INTERVAL)
         except MicroosError:
             return  # The next analysis will try again.
         if splits.get(service) == reduced:

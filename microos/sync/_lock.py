@@ -64,6 +64,7 @@ from microos.sync._messages import (
     LockLost,
     LockOwner,
     ReleaseLock,
+    lock_resource,
 )
 
 RELEASE_TIMEOUT = 5.0
@@ -155,6 +156,10 @@ class Sync(Handle):
     node's replica of the lock state, so their results may be slightly stale. Cancelling `owners`
     has no side effects.
 
+    If the access policy covers locks, acquiring a lock or campaigning in an election requires
+    `lock.write/NAME`, and looking up its owner requires `lock.read/NAME`. Otherwise, these methods
+    raise `UnauthorizedError`.
+
     Example:
         >>> async with node.sync.lock("ledger", ttl=10.0, wait=5.0) as lease:
         ...     node.sync.owner("ledger").token == lease.token
@@ -174,6 +179,9 @@ class Sync(Handle):
         self._locks: dict[tuple[SessionId, int], Lock] = {}
         self._watches = WatchRegistry()
         """The open `watch_leader` iterators, by election name."""
+        self._leaders = self._machine.leaders() if kernel.local.is_untrusted else {}
+        """On an untrusted client, the leaders in the previous view."""
+        kernel.access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
 
     @any_thread
@@ -256,11 +264,17 @@ class Sync(Handle):
             name: The name of the lock.
             namespace: The namespace that was passed to `lock`. Defaults to `"default"`.
         """
+        self._kernel.access.require("lock.read", lock_resource(namespace, name))
         return self._machine.owner(namespace, name)
 
     def owners(self) -> tuple[LockOwner, ...]:
-        """Return the owners of all locks and elections, sorted by namespace and name."""
-        return self._machine.owners()
+        """Return the owners of all readable locks and elections, sorted by namespace and name."""
+        may_see = self._kernel.access.may_see
+        return tuple(
+            owner
+            for owner in self._machine.owners()
+            if may_see("lock.read", lock_resource(owner.namespace, owner.name))
+        )
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
@@ -329,8 +343,16 @@ class Sync(Handle):
             case MachineRestored():
                 for lock in list(self._locks.values()):
                     lock._refresh(self._machine)
-                for name in self._watches:
+                for name in self._restored_elections():
                     self._watches.notify(name)
+
+    def _restored_elections(self) -> list[str]:
+        """Return the watched elections whose leader may have changed with the restored state."""
+        if not self._kernel.local.is_untrusted:
+            return list(self._watches)
+        # An untrusted client restores a view whenever any lock in it changes.
+        before, self._leaders = self._leaders, self._machine.leaders()
+        return [name for name in self._watches if before.get(name) != self._leaders.get(name)]
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         bound = limits.LOCK_WAITERS_MAX
@@ -353,6 +375,7 @@ class Lock(Handle):
         NoQuorumError: On entry, if a majority of the voters didn't respond, or if the node is
             shutting down (reason `stopped`).
         LimitError: On entry, if the cluster has too many locks.
+        UnauthorizedError: On entry, if the access policy denies `lock.write/NAME`.
         OverloadedError: On entry, if the lock has too many waiters.
         LeaseLostError: On exit, if the lease was lost before the block finished.
 
@@ -392,6 +415,7 @@ class Lock(Handle):
             raise RuntimeError(
                 "a lock object can be entered only once; call node.sync.lock() to create a new one"
             )
+        self._kernel.access.require("lock.write", lock_resource(self._namespace, self._name))
         if self._namespace == LEADERS:  # Don't trace leader elections, which can wait for days.
             lease = await self._acquire()
         else:
@@ -525,8 +549,9 @@ class Lock(Handle):
         """Request the lock, and return once it is granted or this owner is queued."""
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
+        client_id = self._kernel.node_id if self._kernel.local.is_untrusted else ""
         command = AcquireLock(
-            self._namespace, self._name, self._owner, waits, self._limit, node, time
+            self._namespace, self._name, self._owner, waits, self._limit, node, time, client_id
         )
         self._is_submitted = True
         try:

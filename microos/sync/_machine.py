@@ -36,10 +36,12 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId, pack_position
+from microos._security.access import Authorizer, current_client
 from microos.errors import LimitError, OverloadedError, RejectedError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.sync._messages import (
+    LEADERS,
     AcquireCancelled,
     AcquireLock,
     CancelAcquire,
@@ -54,6 +56,7 @@ from microos.sync._messages import (
     LockReleased,
     ReleaseLock,
     Result,
+    lock_resource,
 )
 
 NUMBER = 1
@@ -78,6 +81,8 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     """The name of the claimant's node."""
     clock: int
     """The offset from Raft log time to Unix time on the claimant's clock, in microseconds."""
+    client_id: str = ""
+    """See `AcquireLock`."""
     granted: int = 0
     """The Raft log time at which the lock was granted, in microseconds."""
 
@@ -150,14 +155,16 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         limit = min(body.limit, limits.LOCK_OWNERS_MAX)
         has_room = not lock.waiters and len(lock.owners) < min(limit, _limit(lock))
         if not has_room and not body.wait:
-            return LockBusy(*next(iter(lock.owners)))
+            return LockBusy()
         if len(lock.waiters) >= limits.LOCK_WAITERS_MAX:
             raise OverloadedError(
                 f"lock {body.name!r} has reached the limit of {limits.LOCK_WAITERS_MAX} waiters; "
                 "try again later"
             )
         clock = body.time - stamp.time
-        lock.waiters[claimant] = _LockClaim(*claimant, stamp.index, limit, body.node, clock)
+        lock.waiters[claimant] = _LockClaim(
+            *claimant, stamp.index, limit, body.node, clock, body.client_id
+        )
         self._locks[key] = lock
         self._index_claim(key, claimant)
         if not has_room:
@@ -290,6 +297,45 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             for owner in lock.owners.values()
         )
 
+    def leaders(self) -> dict[str, int]:
+        """Return the fencing token of each election's leader. Cost: O(locks)."""
+        return {
+            name: owner.number
+            for (namespace, name), lock in self._locks.items()
+            if namespace == LEADERS
+            for owner in lock.owners.values()
+        }
+
+    # Untrusted clients.
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        if not isinstance(command, AcquireLock):
+            return  # A client may always give up the claims of its own session.
+        name = lock_resource(command.namespace, command.name)
+        access.require("lock.write", name)
+        resource, service = f"lock.write/{name}", name.rpartition(".")[0]
+        access.require_own_name(resource, command.node)
+        if command.client_id != current_client():
+            access.reject(resource, "it is attributed to another node")
+        if command.namespace == LEADERS and service and not access.runs(service):
+            access.reject(
+                resource,
+                f"elections named SERVICE.TASK are reserved for their service, and the client's "
+                f"join token doesn't allow the service {service!r}",
+            )
+
+    def view(self, access: Authorizer) -> _LockTableSnapshot:
+        """Return the locks that a client may read, and its own leases on the others."""
+        client_id, locks = current_client(), []
+        for key, lock in self._locks.items():
+            owners = tuple(lock.owners.values())
+            if access.may_see("lock.read", lock_resource(*key)):
+                locks.append(_LockSnapshot(*key, owners, tuple(lock.waiters.values())))
+            elif own := tuple(owner for owner in owners if owner.client_id == client_id):
+                locks.append(_LockSnapshot(*key, own, ()))
+        last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
+        return _LockTableSnapshot(FencingToken(last_token), tuple(locks))
+
     # Snapshots and invariants.
 
     def dump(self) -> _LockTableSnapshot:
@@ -300,17 +346,19 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         return _LockTableSnapshot(self._last_token, tuple(locks))
 
     def load(self, state: _LockTableSnapshot) -> None:
-        self._locks, self._claims_by_session = {}, {}
+        locks: dict[_Key, _LockState] = {}
+        self._claims_by_session = {}
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
-            lock = self._locks[key] = _LockState()
+            lock = locks[key] = _LockState()
             for owner in frozen.owners:
                 lock.owners[owner.session, owner.owner] = owner
             for waiter in frozen.waiters:
                 lock.waiters[waiter.session, waiter.owner] = waiter
             for claimant in (*lock.owners, *lock.waiters):
                 self._index_claim(key, claimant)
+        self._locks = locks  # Other threads must never see a partially loaded table.
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(owners + waiters)."""

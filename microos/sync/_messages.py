@@ -17,6 +17,12 @@ from microos.raft.machine import SessionEvent
 LEADERS = "microos.leader"
 """The lock namespace that is used for leader elections."""
 
+
+def lock_resource(namespace: str, name: str) -> str:
+    """Return the name of a lock or an election in the policy."""
+    return name if namespace in ("default", LEADERS) else f"{namespace}:{name}"
+
+
 # Commands.
 
 
@@ -34,6 +40,8 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The name of the owner's node."""
     time: Annotated[int, Meta(ge=0)] = 0
     """The current time on the owner's node, in microseconds of Unix time."""
+    client_id: str = ""
+    """The owner's node ID if it is an untrusted client, whose view must include its own claims."""
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -71,9 +79,6 @@ class LockQueued(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The lock is held by another owner, and the request was non-blocking."""
-
-    session: SessionId
-    owner: int
 
 
 class LockReleased(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -20,7 +20,7 @@ from microos._admin.doctor import (
     take_snapshot,
 )
 from microos._cluster.membership.ring_membership import RingAdvert
-from microos.event._events import GroupInfo
+from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
 from microos.monitor._monitor import ResourceUsage, ServiceHealth

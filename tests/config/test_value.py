@@ -39,7 +39,8 @@ class OneNode:
     """A kernel that applies commands immediately."""
 
     node = "a"
-    settings = Settings()
+    settings = Settings(client=True)
+    is_untrusted = False
     keyring: Keyring | None = None
     has_leader = True
 
@@ -52,7 +53,7 @@ class OneNode:
         self._index = 0
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self
-        self.machines = self.log = self.shutdown = self
+        self.machines = self.log = self.shutdown = self.local = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
         self.config = Config(cast(Kernel, self), "a")
 

@@ -77,7 +77,7 @@ def test_a_nonblocking_request_returns_the_owner() -> None:
     log = Log()
     log.acquire(A, owner=4)
 
-    assert log.acquire(B, wait=False) == LockBusy(A, 4)
+    assert log.acquire(B, wait=False) == LockBusy()
     assert [owner.waiters for owner in log.machine.owners()] == [0]
 
 
@@ -225,7 +225,7 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer() -> None:
 
     assert isinstance(log.acquire(B), LockQueued)
     assert log.acquire(C, limit=READER) == LockQueued(2)
-    assert log.acquire(D, limit=READER, wait=False) == LockBusy(A, 1)
+    assert log.acquire(D, limit=READER, wait=False) == LockBusy()
     log.do(B, CancelAcquire("", "x", 1))  # The readers queued behind the writer can proceed.
 
     assert [owner.session for owner in log.machine.owners()] == [A, C]

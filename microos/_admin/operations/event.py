@@ -26,7 +26,7 @@ from microos.errors import UnavailableError, UncertainError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.event._events import GroupInfo
+    from microos.event._delegated import GroupInfo
     from microos.event._record import Event
 
 GROUPS["event"] = """Publish, read and manage durable events.

@@ -1,0 +1,39 @@
+"""Who may read and write which config document.
+
+Rules cover the application's documents. They don't apply to the built-in documents in the `microos`
+namespace, which every node needs in order to operate and may therefore read. Changing one requires
+the scope of the admin operation that manages it, whichever way the change is made.
+"""
+
+from __future__ import annotations
+
+from microos._security.access import ADMIN, Authorizer
+from microos.config._paths import DEFAULT
+
+_BUILT_IN = {
+    ("microos", "databases"): ("db.deregister", "microos:db:write"),
+    ("microos", "log-levels"): ("log.level", "microos:log:write"),
+    ("microos", "routes"): ("route", "microos:route:write"),
+}
+"""The admin operation that manages each built-in document, and its scope."""
+
+
+def document_resource(namespace: str, name: str) -> str:
+    """Return a document's resource name in the policy. `orders@billing` counts as `orders`."""
+    name = name.partition("@")[0]
+    return name if namespace == DEFAULT else f"{namespace}:{name}"
+
+
+def is_built_in(namespace: str, name: str) -> bool:
+    """Return whether a document is one that every node may read."""
+    return (namespace, name.partition("@")[0]) in _BUILT_IN
+
+
+def require_write(access: Authorizer, namespace: str, name: str) -> None:
+    """Raise `UnauthorizedError` unless the current actor may change a document."""
+    resource = document_resource(namespace, name)
+    if resource.startswith(("microos:", "microos.")):
+        key = namespace, name.partition("@")[0]
+        access.require_scope(*_BUILT_IN.get(key, ("config.set", ADMIN)))
+    else:
+        access.require("config.write", resource)

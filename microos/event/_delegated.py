@@ -1,0 +1,212 @@
+"""The event operations that a member runs on behalf of an untrusted client.
+
+| operation | why the client can't do it |
+|---|---|
+| publishing a dead letter | a consumer may lack write access, so it must not supply the event |
+| retrying dead letters | the events keep their origin, which a client may not claim as its own |
+| listing groups | its view contains only the groups in which it consumes |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._base.exceptions import public_error_name
+from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.kernel import Kernel
+from microos._security.access import Authorizer
+from microos.errors import RejectedError
+from microos.event._chunk import EventFilter
+from microos.event._consumer import DeadLetter
+from microos.event._group_machine import GroupMachine
+from microos.event._record import PARTITIONS, decode_record
+from microos.event._store import READ_WAIT, EventStore
+from microos.event._topic import (
+    DEAD_LETTER_SUFFIX,
+    check_topic,
+    may_read,
+    rejecting_invalid_topics,
+    require_read,
+    require_write,
+)
+from microos.event._transient import MessageFailed
+from microos.raft.machine import CommandRejected
+
+
+class GroupInfo(msgspec.Struct, frozen=True):
+    """The status of a consumer group, as returned by `Events.groups`.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.on("order.placed", group="mailer", durable=True)
+        ... async def confirm(order: str) -> None: ...
+        >>> await node.wait_ready()
+        >>> (group,) = await node.event.groups()
+        >>> group.name, group.patterns, len(group.consumers), group.lag
+        ('mailer', ('order.placed',), 1, 0)
+    """
+
+    name: str
+    """The name of the group, as passed to `Service.on`."""
+    patterns: tuple[str, ...]
+    """The topic patterns that the group consumes."""
+    consumers: tuple[str, ...]
+    """The node name of each consumer in the group."""
+    lag: int
+    """The number of events that the group hasn't handled yet, capped at 10,000."""
+    failing: int
+    """The number of unhandled events that have failed at least once and are being retried."""
+
+
+class _DeadLetterRequest(msgspec.Struct, frozen=True, array_like=True):
+    group: str
+    topic: str
+    position: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
+    partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
+    attempts: int
+    reason: str
+
+
+class _RetryRequest(msgspec.Struct, frozen=True, array_like=True):
+    topic: str
+    timeout: Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
+
+
+class DelegatedOperations:
+    """Both ends of the operations in the table above.
+
+    Args:
+        publish_dead_letter, retry, list_groups: How a member performs each operation, once it has
+            been authorized.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        store: EventStore,
+        machine: GroupMachine,
+        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
+        retry: Callable[[str, float], Awaitable[int]],
+        list_groups: Callable[[], Awaitable[list[GroupInfo]]],
+    ) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._store = store
+        self._machine = machine
+        self._publish_dead_letter = publish_dead_letter
+        decode_count: Decoder[int | CommandRejected] = Decoder(int | CommandRejected)
+        self._dead_letters = MemberQuery(
+            kernel,
+            "microos.event.dead_letter",
+            Decoder[_DeadLetterRequest](_DeadLetterRequest),
+            decode_count,
+            lambda request: _count_or_rejection(self._copy_event(request)),
+            authorize=self._authorize_dead_letter,
+        )
+        self._retries = MemberQuery(
+            kernel,
+            "microos.event.retry",
+            Decoder[_RetryRequest](_RetryRequest),
+            decode_count,
+            lambda request: _count_or_rejection(retry(request.topic, request.timeout)),
+            wait=READ_WAIT,
+            authorize=self._authorize_retry,
+        )
+        self._groups = MemberQuery(
+            kernel,
+            "microos.event.groups",
+            Decoder[None](None),
+            Decoder[list[GroupInfo]](list[GroupInfo]),
+            lambda _: list_groups(),
+            authorize=lambda _: None,
+            redact=self.visible_groups,
+        )
+
+    async def publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
+        """Have a member copy an event to its dead letter topic."""
+        stored, reason = letter.stored, letter.reason[: limits.EVENT_STRING_LENGTH]
+        topic, partition = decode_record(stored.record).topic, stored.key % PARTITIONS
+        request = _DeadLetterRequest(
+            group, topic, stored.position, partition, letter.attempts, reason
+        )
+        if not _unwrap(await self._dead_letters.query(request, self._clock.now() + READ_WAIT)):
+            problem = f"event {stored.position:x} expired before it could be dead-lettered"
+            self._kernel.runtime.observe("messages", MessageFailed(group, topic, problem))
+
+    def _authorize_dead_letter(self, request: _DeadLetterRequest) -> None:
+        with rejecting_invalid_topics():
+            check_topic(request.topic)
+        require_read(self._access, [request.topic])
+        group = self._machine.groups.get(request.group)
+        if not (
+            group is not None
+            and self._access.runs(group.service)
+            and group.event_filter().matches_topic(request.topic)
+            and not request.topic.endswith(DEAD_LETTER_SUFFIX)
+        ):
+            self._access.reject(
+                f"consumer group {request.group!r}",
+                f"it isn't a group of the client's service that consumes {request.topic!r}",
+            )
+
+    async def _copy_event(self, request: _DeadLetterRequest) -> int:
+        """Publish a dead letter, and return 1, or 0 if there is no such event."""
+        event_filter = EventFilter((request.topic,), 1 << request.partition)
+        page = await self._store.read(request.position - 1, event_filter, until=self._clock.now())
+        if not page.events or page.events[0].position != request.position:
+            return 0
+        letter = DeadLetter(page.events[0], request.attempts, request.reason)
+        await self._publish_dead_letter(request.group, letter)
+        return 1
+
+    async def retry(self, topic: str, timeout: float) -> int:
+        """Have a member run `Events.retry`."""
+        await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
+        request = _RetryRequest(topic, min(timeout, READ_WAIT))
+        return _unwrap(await self._retries.query(request, self._clock.now() + timeout + READ_WAIT))
+
+    def _authorize_retry(self, request: _RetryRequest) -> None:
+        with rejecting_invalid_topics():
+            check_topic(request.topic)
+        require_retry(self._access, request.topic)
+
+    async def groups(self) -> list[GroupInfo]:
+        """Ask a member for the groups that this client may see."""
+        return await self._groups.query(None, inf)
+
+    def visible_groups(self, groups: list[GroupInfo]) -> list[GroupInfo]:
+        """Return the current actor's own groups, and those whose topics it may read."""
+        access, known = self._access, self._machine.groups
+        return [
+            group
+            for group in groups
+            if (group.name in known and access.runs(known[group.name].service))
+            or all(may_read(access, pattern) for pattern in group.patterns)
+        ]
+
+
+def require_retry(access: Authorizer, topic: str) -> None:
+    """Raise `UnauthorizedError` unless the caller may republish a topic's dead letters."""
+    require_write(access, topic)
+    require_read(access, [topic + DEAD_LETTER_SUFFIX])
+
+
+async def _count_or_rejection(operation: Awaitable[int]) -> int | CommandRejected:
+    """Return a rejection as a value, because `MemberQuery` would retry an exception."""
+    try:
+        return await operation
+    except RejectedError as error:
+        return CommandRejected(public_error_name(error), error.reason, str(error))
+
+
+def _unwrap(result: int | CommandRejected) -> int:
+    if isinstance(result, CommandRejected):
+        raise result.to_error()
+    return result
