@@ -334,7 +334,7 @@ def test_consumer_with_different_topics_can_only_join_an_empty_group() -> None:
         command = encode(JoinGroup(GROUP, 1, 0, patterns=patterns))
         return GroupMachine.decode_result(machine.apply(SessionId(session), command, STAMP).result)
 
-    assert join(1, "order.placed", "order.paid") == GroupCommandApplied()
+    assert join(1, "order.placed", "order.paid") == GroupCommandApplied(has_created=True)
     assert join(2, "order.paid", "order.placed") == GroupCommandApplied()
     rejected = join(3, "order.placed")
     assert isinstance(rejected, CommandRejected)
