@@ -19,7 +19,14 @@ from math import inf
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.incoming import Handler, IncomingCall
-from microos._security.access import POLICY_LOAD_TIMEOUT, Actor, ActorKind, Authorizer, Identity, on_behalf_of
+from microos._security.access import (
+    POLICY_LOAD_TIMEOUT,
+    Actor,
+    ActorKind,
+    Authorizer,
+    Identity,
+    on_behalf_of,
+)
 from microos.errors import MicroosError, UnavailableError
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
 
@@ -50,6 +57,8 @@ class ClientGateway:
         """
         assert endpoint not in self._calls.untrusted_handlers
         self._calls.untrusted_handlers[endpoint] = self.as_caller(handler)
+        if while_draining:
+            self._calls.handlers.undrained[endpoint] = None
 
     def as_caller(self, handler: Handler) -> Handler:
         """Wrap a handler so that it runs with the sender of each request as the current actor."""

@@ -50,7 +50,7 @@ from microos.errors import (
 )
 from microos.event._events import Events
 from microos.event._record import EventRecord
-from microos.event._topic import check_publishable
+from microos.event._topic import check_publishable, require_write
 from microos.service._service import Service
 
 R = TypeVar("R")
@@ -436,7 +436,7 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         require("write", "put", schema)
         for event in events:
             check_publishable(event.topic)
-            access.require("event.write", event.topic)
+            require_write(access, event.topic)
         who = actor.get()
         if who is not None and who.client:
             origin = who.source or served.name_of(NodeId(who.client))
