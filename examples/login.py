@@ -47,7 +47,7 @@ def create(url: str) -> FastAPI:
             scopes = ["stock:write"]
             await node.auth.accounts.create("ann", secret="correct horse", scopes=scopes, user=True)
             await node.auth.accounts.create(
-                "shop", secret=secret, scopes=scopes, redirects=[callback]
+                "shop", secret=secret, login_scopes=scopes, redirects=[callback]
             )
             yield
 

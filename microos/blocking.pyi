@@ -197,6 +197,7 @@ class Accounts:
         scopes: Collection[str] = ...,
         user: bool = ...,
         redirects: Collection[str] = ...,
+        login_scopes: Collection[str] = ...,
         metadata: Mapping[str, str] | None = ...,
         timeout: float = ...,
     ) -> str: ...
@@ -207,12 +208,15 @@ class Accounts:
         secret: str | None = ...,
         scopes: Collection[str] | None = ...,
         redirects: Collection[str] | None = ...,
+        login_scopes: Collection[str] | None = ...,
         metadata: Mapping[str, str] | None = ...,
         disabled: bool | None = ...,
         timeout: float = ...,
     ) -> None: ...
     def delete(self, name: str, *, timeout: float = ...) -> None: ...
-    def authenticate(self, name: str, secret: str, *, address: str | None = ...) -> Account: ...
+    def authenticate(
+        self, name: str, secret: str, *, address: str | None = ..., user: bool | None = ...
+    ) -> Account: ...
     def recover(self, name: str, proof: bytes, *, timeout: float = ...) -> str: ...
 
 class Auth:
@@ -230,10 +234,20 @@ class Auth:
         audience: Collection[str] = ...,
         ttl: float | None = ...,
         address: str | None = ...,
+        user: bool | None = ...,
         issuer: str = ...,
     ) -> Token: ...
     def verify(self, token: str) -> Identity: ...
-    def revoke(self, token: str, *, client: str | None = ..., timeout: float = ...) -> None: ...
+    def introspect(self, token: str) -> Identity | None: ...
+    def revoke(
+        self,
+        token: str,
+        *,
+        client: str | None = ...,
+        secret: str | None = ...,
+        address: str | None = ...,
+        timeout: float = ...,
+    ) -> None: ...
     def token(self, *, timeout: float = ...) -> str: ...
     def issuer(self) -> str: ...
     def keys(self) -> dict[str, Any]: ...
@@ -255,11 +269,14 @@ class ClusterCredentials:
     def machines(self) -> tuple[AdmittedMachine, ...]: ...
 
 class Logins:
+    def client_scopes(self, client: str, redirect: str) -> list[str]: ...
     def authorize(
         self,
         client: str,
         name: str,
         *,
+        password: str | None = ...,
+        address: str | None = ...,
         scopes: Collection[str],
         redirect: str,
         challenge: str,
@@ -270,13 +287,23 @@ class Logins:
         client: str,
         code: str,
         *,
+        secret: str | None = ...,
+        address: str | None = ...,
         redirect: str,
         verifier: str,
         issuer: str = ...,
         timeout: float = ...,
     ) -> Token: ...
     def refresh(
-        self, client: str, token: str, *, issuer: str = ..., timeout: float = ...
+        self,
+        client: str,
+        token: str,
+        *,
+        secret: str | None = ...,
+        address: str | None = ...,
+        scopes: Collection[str] | None = ...,
+        issuer: str = ...,
+        timeout: float = ...,
     ) -> Token: ...
 
 class Config:

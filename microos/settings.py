@@ -79,6 +79,7 @@ _Delay = Annotated[float, DURATION, Meta(ge=0.0, le=1e9)]
 _Wait = Annotated[float, DURATION, Meta(ge=0.0)]
 _Factor = Annotated[float, Meta(gt=0.0, le=1000.0)]
 _TokenTtl = Annotated[float, DURATION, Meta(ge=1.0, le=3600.0)]
+_LoginTtl = Annotated[float, DURATION, Meta(ge=60.0, le=366 * 24 * 3600.0)]
 _Fraction = Annotated[float, Meta(ge=0.0, le=1.0)]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Size = Annotated[int, Meta(ge=0, le=1 << 40)]
@@ -363,6 +364,11 @@ class AuthSettings(Section, frozen=True, kw_only=True):
 
     token_ttl: _TokenTtl = 900.0
     """The TTL in seconds of the access tokens that this node issues, up to one hour."""
+
+    login_ttl: _LoginTtl = 30 * 24 * 3600.0
+    """Seconds after which a user must log in again, however often the login has been refreshed. It
+    applies to the logins that this node completes.
+    """
 
     issuer: _Issuer = ""
     """The public URL of the OAuth server, such as `https://login.example.com`, including its mount

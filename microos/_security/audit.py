@@ -107,6 +107,12 @@ class AuditTrail:
         """Return a snapshot from which this trail can be restored."""
         return AuditSnapshot(self._start, tuple(self._entries))
 
+    def tail(self, count: int) -> AuditSnapshot:
+        """Return a snapshot of only the latest `count` records."""
+        entries = [*islice(reversed(self._entries), count + 1)]
+        start = entries.pop().digest if len(entries) > count else self._start
+        return AuditSnapshot(start, tuple(reversed(entries)))
+
     def check(self) -> None:
         """Assert that the trail is within its size limit, and verify the hash chain."""
         assert len(self._entries) <= self._limit

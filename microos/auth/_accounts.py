@@ -8,17 +8,25 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.handle import Handle, any_thread
+from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, check_scope_name
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
-from microos.auth._messages import CreateAccount, DeleteAccount, StoredAccount, UpdateAccount
+from microos.auth._machine import ACCOUNT_READ
+from microos.auth._messages import (
+    AccountCredentials,
+    CreateAccount,
+    DeleteAccount,
+    StoredAccount,
+    UpdateAccount,
+)
+from microos.auth._names import require_name
+from microos.auth._relay import RelayedOperation
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
-NAME = re.compile(r"[A-Za-z0-9._@-]{1,255}")
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
 
@@ -36,7 +44,9 @@ class Account(msgspec.Struct, frozen=True):
     name: str
     """The account's unique name, in lowercase."""
     scopes: tuple[str, ...]
-    """The scopes that the account's tokens may carry."""
+    """The scopes that the account's own tokens may carry."""
+    login_scopes: tuple[str, ...]
+    """The scopes that the account may request for the users who log in through it."""
     redirects: tuple[str, ...]
     """The redirect URIs that the account may use as an OAuth client."""
     metadata: Mapping[str, str]
@@ -62,6 +72,9 @@ class Accounts(Handle):
     `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
     not take effect.
 
+    A client that joined with a token receives the accounts only if its own account has the scope
+    `microos:account:read`, and never their hashes.
+
     Example:
         >>> secret = await node.auth.accounts.create("billing", scopes=["orders:read"])
         >>> (await node.auth.accounts.authenticate("billing", secret)).name
@@ -69,16 +82,19 @@ class Accounts(Handle):
         >>> await node.auth.accounts.delete("billing")
     """
 
-    def __init__(self, driver: AuthDriver) -> None:
+    def __init__(self, kernel: Kernel, driver: AuthDriver) -> None:
         self._driver = driver
-        self._access = driver._access
+        self._access = kernel.access
         self._log = driver.log
         self._machine = driver.log.machine
+        self._authenticate = RelayedOperation(
+            kernel, "authenticate", AccountCredentials, Account, self._check_secret, idempotent=True
+        )
 
     @any_thread
     def list(self) -> tuple[Account, ...]:
         """Return all accounts, sorted by name."""
-        self._access.require_scope("account.list", "microos:account:read")
+        self._driver.require_readable("account.list", ACCOUNT_READ)
         accounts = tuple(self._machine.accounts.values())
         return tuple(sorted(map(without_secret, accounts), key=lambda account: account.name))
 
@@ -92,16 +108,11 @@ class Accounts(Handle):
         Raises:
             ConflictError: If there is no such account (`absent`).
         """
-        self._access.require_scope("account.list", "microos:account:read")
-        return self._get(name)
-
-    @any_thread
-    def _get(self, name: str) -> Account:
-        """Like `get`, but for microos's own use, such as the login pages, so it needs no scope."""
+        self._driver.require_readable("account.list", ACCOUNT_READ)
         return without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
-        account = self._machine.accounts.get(normalize_name(name))
+        account = self._machine.accounts.get(require_name(name))
         if account is None:
             raise ConflictError(f"account {name!r} does not exist", reason="absent")
         return account
@@ -114,6 +125,7 @@ class Accounts(Handle):
         scopes: Collection[str] = (),
         user: bool = False,
         redirects: Collection[str] = (),
+        login_scopes: Collection[str] = (),
         metadata: Mapping[str, str] | None = None,
         timeout: float = TIMEOUT,
     ) -> str:
@@ -129,6 +141,8 @@ class Accounts(Handle):
             user: Whether the account belongs to a person who uses the login page. Defaults to
                 false.
             redirects: The redirect URIs that this client may use: HTTPS, or HTTP on localhost.
+            login_scopes: The scopes that this client may request for its users; none by default.
+                The client's own tokens never carry them.
             metadata: String claims to copy into the account's tokens.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
@@ -137,8 +151,8 @@ class Accounts(Handle):
             ValueError: If an argument is invalid, or the secret is easy to guess.
         """
         self._access.require_scope("account.create", ADMIN)
-        account = StoredAccount(normalize_name(name), is_user=user)
-        account = with_properties(account, scopes, redirects, metadata)
+        account = StoredAccount(require_name(name), is_user=user)
+        account = with_properties(account, scopes, login_scopes, redirects, metadata)
         chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
         account = await self._with_secret(account, chosen)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
@@ -151,6 +165,7 @@ class Accounts(Handle):
         secret: str | None = None,
         scopes: Collection[str] | None = None,
         redirects: Collection[str] | None = None,
+        login_scopes: Collection[str] | None = None,
         metadata: Mapping[str, str] | None = None,
         disabled: bool | None = None,
         timeout: float = TIMEOUT,
@@ -165,6 +180,7 @@ class Accounts(Handle):
             secret: A new password or client secret.
             scopes: The new set of scopes, which replaces the current one.
             redirects: The new set of redirect URIs.
+            login_scopes: The new set of scopes that this client may request for its users.
             metadata: The new claims to copy into the account's tokens.
             disabled: True to disable the account, or false to enable it again.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -175,11 +191,12 @@ class Accounts(Handle):
             RejectedError: If the change would leave an enforced policy without an administrator.
             ValueError: If an argument is invalid, or the secret is easy to guess.
         """
-        self._access.require_scope("account.update", ADMIN)
+        self._driver.require_readable("account.update", ADMIN)
         current = self._stored(name)
         account = with_properties(
             current,
             current.scopes if scopes is None else scopes,
+            current.login_scopes if login_scopes is None else login_scopes,
             current.redirects if redirects is None else redirects,
             current.metadata if metadata is None else metadata,
         )
@@ -189,7 +206,10 @@ class Accounts(Handle):
             account = await self._with_secret(account, secret)
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
-        ends = bool(secret is not None or disabled or set(current.scopes) - set(account.scopes))
+        removed = {*current.scopes} - {*account.scopes} or {*current.login_scopes} - {
+            *account.login_scopes
+        }
+        ends = bool(secret is not None or disabled or removed)
         await self._log.submit(UpdateAccount(self._log.audit_context(), account, ends), timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:
@@ -204,11 +224,13 @@ class Accounts(Handle):
             RejectedError: If this would leave an enforced policy without an administrator.
         """
         self._access.require_scope("account.delete", ADMIN)
-        name = normalize_name(name)
+        name = require_name(name)
         self._require_other_admin(name)
         await self._log.submit(DeleteAccount(self._log.audit_context(), name), timeout)
 
-    async def authenticate(self, name: str, secret: str, *, address: str | None = None) -> Account:
+    async def authenticate(
+        self, name: str, secret: str, *, address: str | None = None, user: bool | None = None
+    ) -> Account:
         """Check an account's credentials, and return the account if they are correct.
 
         An unknown name takes as long to reject as a wrong secret, so timing doesn't reveal which
@@ -221,12 +243,20 @@ class Accounts(Handle):
                 identifies it. After ten failed attempts on an account, a client is limited to one
                 attempt every ten seconds. All calls without an address count as one client, so pass
                 it on a login page, or a stranger's guesses will delay the real user too.
+            user: True to accept only a user's account, or false to accept only the others. By
+                default, any account is accepted.
 
         Raises:
             UnauthorizedError: If the name or the secret is wrong (`invalid_client`).
             OverloadedError: If there have been too many failed attempts (`rate_limit`).
         """
-        return without_secret(await self._driver.secrets.authenticate(name, secret, address))
+        require_str("name", name)
+        return await self._authenticate.run(
+            AccountCredentials(name, secret, address, user), TIMEOUT
+        )
+
+    async def _check_secret(self, credentials: AccountCredentials, timeout: float) -> Account:
+        return without_secret(await self._driver.secrets.authenticate(credentials))
 
     async def recover(self, name: str, proof: bytes, *, timeout: float = TIMEOUT) -> str:
         """Grant an account the `microos:admin` scope and a new secret, and return that secret.
@@ -248,7 +278,7 @@ class Accounts(Handle):
                 reason="unauthenticated",
             )
         with self._access.exempt():
-            current = self._machine.accounts.get(normalize_name(name))
+            current = self._machine.accounts.get(require_name(name))
             if current is None:
                 return await self.create(name, scopes=[ADMIN], timeout=timeout)
             secret, scopes = self._driver.new_secret(), {*current.scopes, ADMIN}
@@ -283,6 +313,7 @@ def without_secret(stored: StoredAccount) -> Account:
     return Account(
         name=stored.name,
         scopes=stored.scopes,
+        login_scopes=stored.login_scopes,
         redirects=stored.redirects,
         metadata=dict(stored.metadata),
         has_secret=bool(stored.secret),
@@ -292,27 +323,18 @@ def without_secret(stored: StoredAccount) -> Account:
     )
 
 
-def normalize_name(name: str) -> str:
-    """Validate an account name and return it in lowercase."""
-    require_str("name", name)
-    if not NAME.fullmatch(name):
-        raise ValueError(
-            f"an account name must consist of up to {limits.LABEL_LENGTH} letters, digits and "
-            f". _ - @, got {name!r}"
-        )
-    return name.lower()
-
-
 def with_properties(
     account: StoredAccount,
     scopes: Collection[str],
+    login_scopes: Collection[str],
     redirects: Collection[str],
     metadata: Mapping[str, str] | None,
 ) -> StoredAccount:
     """Validate the given properties and return a copy of the account with them applied."""
     require_list("scopes", scopes)
     require_list("redirects", redirects)
-    for scope in scopes:
+    require_list("login_scopes", login_scopes)
+    for scope in (*scopes, *login_scopes):
         if not SCOPE.fullmatch(scope):
             raise ValueError(f"expected a scope such as orders:write, got {scope!r}")
         check_scope_name(scope)
@@ -321,6 +343,7 @@ def with_properties(
     changed = msgspec.structs.replace(
         account,
         scopes=tuple(sorted(set(scopes))),
+        login_scopes=tuple(sorted(set(login_scopes))),
         redirects=tuple(sorted(set(redirects))),
         metadata=dict(sorted((metadata or {}).items())),
     )

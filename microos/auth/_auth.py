@@ -5,7 +5,8 @@
     await node.auth.policy.allow("orders.*", source="web")
 
 Accounts and public keys are replicated to every node, so any node can issue and verify tokens
-locally. Only logins, revocations and changes to accounts or rules go through the Raft log.
+locally. Only logins, revocations and changes to accounts or rules go through the Raft log. Clients
+that joined with a token hold no secrets, and relay what needs one to a member (`_relay.py`).
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed
 automatically and attached to outgoing calls. Calls made on behalf of a user carry the user's token
@@ -17,20 +18,21 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from microos._base.arguments import require_seconds
+from microos._base.arguments import require_seconds, require_str
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, ADMIN_READ, Identity
 from microos._security.audit import AuditRecord, newest_first
 from microos.auth import _tokens as tokens
-from microos.auth._accounts import Accounts, require_list
+from microos.auth._accounts import Accounts, is_administrator, require_list
 from microos.auth._cluster import ClusterCredentials
 from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
-from microos.auth._messages import RevokeAccess
+from microos.auth._messages import AccountCredentials, IssueRequest, RevokeAccess, RevokeRequest
 from microos.auth._policy import AccessPolicy
+from microos.auth._relay import RelayedOperation
 from microos.errors import RejectedError, UnauthorizedError
 
 
@@ -62,15 +64,20 @@ class Auth(Handle):
 
     def __init__(self, kernel: Kernel, driver: AuthDriver) -> None:
         self._kernel = kernel
+        self._driver = driver
         self._log = driver.log
         self._machine = driver.log.machine
         self._issuer = driver.issuer
         self._secrets = driver.secrets
         self._own_token = driver.own_token
-        self.accounts = Accounts(driver)
-        self.policy = AccessPolicy(driver, kernel.access, self.accounts)
+        self.accounts = Accounts(kernel, driver)
+        self.policy = AccessPolicy(kernel, driver, self.accounts)
         self.logins = Logins(kernel, driver, self.accounts)
         self.cluster = ClusterCredentials(kernel)
+        self._revoke = RelayedOperation(
+            kernel, "revoke", RevokeRequest, bool, self._revoke_here, idempotent=True
+        )
+        self._rotate = RelayedOperation(kernel, "rotate", bool, bool, self._rotate_here)
 
     async def issue(
         self,
@@ -81,6 +88,7 @@ class Auth(Handle):
         audience: Collection[str] = (),
         ttl: float | None = None,
         address: str | None = None,
+        user: bool | None = None,
         issuer: str = "",
     ) -> Token:
         """Authenticate an account with its secret, and return an access token for it.
@@ -93,6 +101,7 @@ class Auth(Handle):
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
             address: The client's IP address, for rate limiting as in `accounts.authenticate`. By
                 default, all attempts on an account share one limit.
+            user: The acceptable kind of account, as in `accounts.authenticate`; any by default.
             issuer: The authorization server URL to use as the token's `iss` claim; `issuer()` by
                 default. Every node accepts the token regardless of this value.
 
@@ -105,12 +114,19 @@ class Auth(Handle):
             NoQuorumError: If this node has been partitioned for longer than the maximum token TTL,
                 and so cannot tell whether the account still exists.
         """
+        require_str("name", name)
         require_list("scopes", scopes)
         require_list("audience", audience)
         if ttl is not None and not ttl >= 1.0:
             raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
-        account = await self._secrets.authenticate(name, secret, address)
-        return await self._issuer.issue(account, scopes, audience=audience, ttl=ttl, issuer=issuer)
+        request = IssueRequest(
+            AccountCredentials(name, secret, address, user),
+            None if scopes is None else tuple(scopes),
+            self._kernel.settings.auth.token_ttl if ttl is None else ttl,
+            tuple(audience),
+            issuer,
+        )
+        return await self._issuer.request(request)
 
     async def verify(self, token: str) -> Identity:
         """Verify an access token and return the identity that it proves.
@@ -130,8 +146,28 @@ class Auth(Handle):
         """
         return await self._issuer.verify(token)
 
+    async def introspect(self, token: str) -> Identity | None:
+        """Return a token's identity, or None if the token is invalid (RFC 7662).
+
+        Unlike `verify`, this method accepts a token that is meant for other services, so don't use
+        it to authenticate a request.
+
+        Args:
+            token: The encoded JWT, without a `Bearer` prefix.
+        """
+        try:
+            return await self._issuer.inspect(token)
+        except UnauthorizedError:
+            return None
+
     async def revoke(
-        self, token: str, *, client: str | None = None, timeout: float = TIMEOUT
+        self,
+        token: str,
+        *,
+        client: str | None = None,
+        secret: str | None = None,
+        address: str | None = None,
+        timeout: float = TIMEOUT,
     ) -> None:
         """Revoke an access or refresh token, together with all other tokens from the same login.
 
@@ -142,43 +178,53 @@ class Auth(Handle):
             client: The account of the OAuth client that requests the revocation. A client needs the
                 `microos:admin` scope to revoke another client's tokens. By default, any token can
                 be revoked.
+            secret: The client's secret, as for `logins.exchange`.
+            address: The client's IP address, for rate limiting as in `accounts.authenticate`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            UnauthorizedError: If the token belongs to another client (`unauthorized_client`).
+            UnauthorizedError: If the token belongs to another client (`unauthorized_client`), or
+                the client's secret is wrong (`invalid_client`).
             RejectedError: If the token comes from the external provider (`oidc.issuer`).
         """
-        if (provider := self._issuer.provider) and provider.is_issuer_of(token):
+        require_seconds("timeout", timeout)
+        credentials = None if client is None else AccountCredentials(client, secret, address, False)
+        await self._revoke.run(RevokeRequest(token, credentials), timeout)
+
+    async def _revoke_here(self, request: RevokeRequest, timeout: float) -> bool:
+        """Revoke a token, and return whether it was valid."""
+        client = None if request.client is None else await self._secrets.identify(request.client)
+        if (provider := self._issuer.provider) and provider.is_issuer_of(request.token):
             raise RejectedError(
                 f"the token was issued by {provider.settings.issuer}, so the cluster cannot revoke "
                 "it; end the session at the provider, and the token will stop working when it "
                 "expires"
             )
-        id = login_of(token)
+        id = login_of(request.token)
         if id is None:
-            try:
-                identity = await self._issuer.inspect(token)
-            except UnauthorizedError:
-                return
-            claims = tokens.claims_of(token)
+            identity = await self.introspect(request.token)
+            if identity is None:
+                return False
+            claims = tokens.claims_of(request.token)
             id, name, owner = claims.get("sid") or claims["jti"], identity.name, identity.client
         else:
             if id not in self._machine.logins:
                 await self._log.catch_up()
             login = self._machine.logins.get(id)
             if login is None:
-                return
+                return False
             name, owner = login.account, login.client
-        requester = None if client in (None, owner) else self.accounts._get(client)
-        # A public client has no secret, so its identity is unverified.
-        if requester is not None and not (ADMIN in requester.scopes and requester.has_secret):
-            raise UnauthorizedError(
-                f"the token was issued to {owner!r}, not to {client!r}",
-                reason="unauthorized_client",
-            )
-        await self._log.submit(
-            RevokeAccess(self._log.audit_context(client or ""), id, name), timeout
-        )
+        if client not in (None, owner):
+            requester = self._machine.accounts.get(client)
+            # A public client has no secret, so its identity is unverified.
+            if requester is None or not is_administrator(requester):
+                raise UnauthorizedError(
+                    f"the token was issued to {owner!r}, not to {client!r}",
+                    reason="unauthorized_client",
+                )
+        command = RevokeAccess(self._log.audit_context(client or ""), id, name)
+        await self._log.submit(command, timeout)
+        return True
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
         """Return the access token of this node's service account (`auth.client_id`).
@@ -211,20 +257,26 @@ class Auth(Handle):
                 token that they signed. Use this if a key may have leaked. Defaults to false.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
         """
+        require_seconds("timeout", timeout)
+        await self._rotate.run(invalidate, timeout)
+
+    async def _rotate_here(self, invalidate: bool, timeout: float) -> bool:
         self._kernel.access.require_scope("token.rotate", ADMIN)
         await self._issuer.rotate(timeout, invalidate=invalidate)
+        return True
 
     @any_thread
     def audit(self, *, limit: int = 100) -> tuple[AuditRecord, ...]:
         """Return recent audit records, newest first.
 
         They cover logins, rejected tokens and backups, and changes to accounts, rules, keys and
-        machines. Every node holds a replica, so this method does no I/O.
+        machines. Every node holds a replica, so this method does no I/O. A client that joined with
+        a token needs the scope `microos:admin:read`, and holds only the latest 100 of each kind.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.
         """
-        self._kernel.access.require_scope("audit", ADMIN_READ)
+        self._driver.require_readable("audit", ADMIN_READ)
         trails = [
             self._machine.audit,
             self._machine.login_audit,

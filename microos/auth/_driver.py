@@ -10,8 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+import msgspec
+import trio
+
 from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
+from microos._security.access import Actor, Identity, on_behalf_of
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
@@ -19,6 +23,9 @@ from microos.auth._own_token import ServiceToken
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
+
+CONFIRM_RETRY_DELAY = 0.5
+"""Seconds that an untrusted client waits after no member could confirm a token."""
 
 
 class AuthDriver(Handle):
@@ -36,10 +43,10 @@ class AuthDriver(Handle):
         self._settings = settings
         self._access = access = kernel.access
         self.log = AuthLog(kernel, name)
-        self.issuer = TokenIssuer(kernel, settings, self.log, services)
-        self.rejections = self.issuer.rejections
         self.secrets = SecretChecker(kernel, self.log)
-        self.own_token = ServiceToken(kernel, settings, self.log, self.issuer, self.secrets)
+        self.issuer = TokenIssuer(kernel, settings, self.log, self.secrets, services)
+        self.rejections = self.issuer.rejections
+        self.own_token = ServiceToken(kernel, settings, self.log, self.issuer)
         access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
         if kernel.settings.oidc.issuer:
             self._trust_provider()
@@ -54,6 +61,20 @@ class AuthDriver(Handle):
         if kernel.keyring is not None:
             kernel.keyring.on_change.append(lambda: self._on_event(None))
         kernel.tasks.on_start(self._run)
+        self._has_changed = trio.Event()
+        if kernel.local.is_untrusted:
+            kernel.tasks.on_start(self._confirm_tokens)
+
+    def require_readable(self, operation: str, scope: str) -> None:
+        """Like `require_scope`, for an operation that reads this node's replica.
+
+        An untrusted client needs the scope in every policy mode. Its view would otherwise lack the
+        state, which must not be mistaken for there being none.
+        """
+        self._access.require_scope(operation, scope)
+        if self._kernel.local.is_untrusted:
+            with on_behalf_of(Actor(self._access.own, self._access.source, self._kernel.node_id)):
+                self._access.require_scope(operation, scope)
 
     def _trust_provider(self) -> None:
         """Accept the external provider's tokens as well as the cluster's own."""
@@ -72,6 +93,10 @@ class AuthDriver(Handle):
         """Apply changed accounts, keys and rules, even to streams that are already open."""
         self.issuer.tokens.changed()
         self._access.replace(self.log.machine.rules.values(), self.log.machine.mode)
+        self._has_changed.set()
+        self._drop_invalid_tokens()
+
+    def _drop_invalid_tokens(self) -> None:
         self.own_token.revalidate()
         for end, token in tuple(self._access.streams.items()):
             try:
@@ -79,8 +104,25 @@ class AuthDriver(Handle):
                     provider.verify_offline(token)
                 else:
                     self.issuer.tokens.verify(token)
+            except tokens.UnconfirmedTokenError:
+                pass
             except UnauthorizedError:
                 end()
+
+    async def _confirm_tokens(self) -> None:
+        """After each change, ask a member about the tokens that this untrusted client is using."""
+        access, clock = self._access, self._kernel.runtime.clock
+        while True:
+            await self._has_changed.wait()
+            self._has_changed = trio.Event()
+            try:
+                for token in filter(None, [access.request_token(), *access.streams.values()]):
+                    with suppress(UnauthorizedError):
+                        await self.issuer.inspect(token)
+            except MicroosError:
+                self._has_changed.set()
+                await clock.sleep_until(clock.now() + CONFIRM_RETRY_DELAY)
+            self._drop_invalid_tokens()
 
     async def _run(self) -> None:
         """Load the stored rules, then keep the service account's token valid."""

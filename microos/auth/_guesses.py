@@ -14,6 +14,9 @@ anyone lock its user out, so an account whose bucket is full still grants each n
 password every ten minutes. Unknown account names are treated like real ones, so that the limits
 don't reveal which accounts exist.
 
+An untrusted client reports its users' addresses, and could make them up. Its machine therefore has
+two more buckets, which allow `MACHINE_FACTOR` times as many failures as those of a single address.
+
 Invariant: a bucket is only deleted after it has drained, so an attacker can't flush the tables.
 They are bounded nonetheless, because every entry costs an Argon2 hash and drains within ten
 minutes.
@@ -45,6 +48,12 @@ ACCOUNT_BURST, ACCOUNT_INTERVAL = 30, FAILURE_INTERVAL
 
 NETWORK_INTERVAL = 600.0
 """Seconds between a network's failures on an account that has reached its limit."""
+
+MACHINE_FACTOR = 4
+"""How many addresses' worth of failures an untrusted client's machine may relay.
+
+With a factor of 1, a single stranger could lock everyone out of a login page on that machine.
+"""
 
 FAMILIAR_MAX = 16
 """The number of familiar clients that are remembered per account."""
@@ -93,12 +102,7 @@ class GuessLimiter:
         if _digest(client) not in self._familiar.get(name, ()):
             shared = min(self._accounts.wait(name, now), self._networks.wait((name, network), now))
             wait = max(wait, shared, self._clients.wait(client, now))
-        if wait > 0.0:
-            raise OverloadedError(
-                f"too many failed login attempts; try again in {ceil(wait)} s",
-                reason="rate_limit",
-                retry_after=wait,
-            )
+        _delay(wait)
 
     def record_failure(self, name: str, address: str | None, now: float) -> None:
         client, network = _identify(address)
@@ -116,6 +120,32 @@ class GuessLimiter:
         self._familiar[name] = [client, *others][:FAMILIAR_MAX]
         if len(self._familiar) > limits.ACCOUNTS_MAX:  # Some of the accounts have been deleted.
             del self._familiar[next(iter(self._familiar))]
+
+
+class MachineGuessLimiter:
+    """Tracks the failures that untrusted clients relay, whichever addresses they claim."""
+
+    def __init__(self) -> None:
+        factor = MACHINE_FACTOR
+        self._pairs = LeakyBuckets(FAILURE_BURST * factor, FAILURE_INTERVAL / factor)
+        self._machines = LeakyBuckets(CLIENT_BURST * factor, CLIENT_INTERVAL / factor)
+
+    def check(self, name: str, machine: str, now: float) -> None:
+        """Raise `OverloadedError` if the machine must wait before its next attempt."""
+        _delay(max(self._pairs.wait((name, machine), now), self._machines.wait(machine, now)))
+
+    def record_failure(self, name: str, machine: str, now: float) -> None:
+        self._pairs.add((name, machine), now)
+        self._machines.add(machine, now)
+
+
+def _delay(wait: float) -> None:
+    if wait > 0.0:
+        raise OverloadedError(
+            f"too many failed login attempts; try again in {ceil(wait)} s",
+            reason="rate_limit",
+            retry_after=wait,
+        )
 
 
 def _identify(address: str | None) -> tuple[str | None, str | None]:

@@ -1,7 +1,10 @@
 """Issues and verifies access tokens.
 
-Any node can issue and verify tokens without contacting other nodes. A write to the Raft log is
+A trusted node issues and verifies tokens without contacting other nodes. A write to the Raft log is
 needed only to rotate the signing key, which happens every 30 days and after each revocation.
+
+Untrusted clients have only the public keys. They verify signatures themselves, so forged tokens
+never reach a member, but a member must issue their tokens and confirm that a token isn't revoked.
 """
 
 from __future__ import annotations
@@ -18,10 +21,19 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import Identity
 from microos._security.keyring import DecryptionError, Keyring
 from microos.auth import _tokens as tokens
-from microos.auth._log import AuthLog
+from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
-from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
+from microos.auth._messages import (
+    AddSigningKey,
+    ConfirmRequest,
+    IssueRequest,
+    SigningKey,
+    StoredAccount,
+    TokenStatus,
+)
 from microos.auth._rejections import RejectionAuditor
+from microos.auth._relay import RelayedOperation
+from microos.auth._secrets import SecretChecker
 from microos.errors import (
     LimitError,
     NoQuorumError,
@@ -78,7 +90,12 @@ class TokenIssuer:
     """
 
     def __init__(
-        self, kernel: Kernel, settings: AuthSettings, log: AuthLog, services: Collection[str]
+        self,
+        kernel: Kernel,
+        settings: AuthSettings,
+        log: AuthLog,
+        secrets: SecretChecker,
+        services: Collection[str],
     ) -> None:
         self._kernel = kernel
         self._settings = settings
@@ -86,9 +103,22 @@ class TokenIssuer:
         self._log = log
         log.machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
-        self.tokens = tokens.TokenCodec(log.machine, self.name, services, self._clock.wall)
+        self.tokens = tokens.TokenCodec(
+            log.machine,
+            self.name,
+            services,
+            self._clock.wall,
+            has_accounts=not kernel.local.is_untrusted,
+        )
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""
+        self._secrets = secrets
+        self._issue = RelayedOperation(
+            kernel, "issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
+        )
+        self._confirm = RelayedOperation(
+            kernel, "confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
+        )
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
         self._had_leader = -inf
@@ -106,6 +136,20 @@ class TokenIssuer:
             self._had_leader = self._clock.now()
 
     # Token issuance.
+
+    async def request(self, request: IssueRequest) -> Token:
+        """Authenticate an account, and return a token for it. See `Auth.issue`."""
+        return await self._issue.run(request, TIMEOUT)
+
+    async def _authenticate_and_issue(self, request: IssueRequest, timeout: float) -> Token:
+        account = await self._secrets.authenticate(request.credentials)
+        return await self.issue(
+            account,
+            request.scopes,
+            audience=request.audience,
+            ttl=request.ttl,
+            issuer=request.issuer,
+        )
 
     async def issue(
         self,
@@ -178,6 +222,10 @@ class TokenIssuer:
     def keyring(self) -> Keyring:
         """Return the cluster's keyring, or raise `RejectedError` if it has no secret."""
         keyring = self._kernel.keyring
+        if self._kernel.local.is_untrusted:
+            raise UnauthorizedError(
+                "a client that joined with a token holds no cluster keys; use a member instead"
+            )
         if keyring is None:
             raise RejectedError(
                 "issuing tokens requires a cluster secret to encrypt the signing keys; generate "
@@ -253,6 +301,8 @@ class TokenIssuer:
         """Run `check`, and repeat it after catching up if this node may be behind the issuer."""
         try:
             return check(token)
+        except tokens.UnconfirmedTokenError:
+            pass
         except tokens.NewerTokenError:
             await self._log.catch_up()
         except tokens.UnknownKeyError:
@@ -262,4 +312,23 @@ class TokenIssuer:
                 if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
                     self._last_key_lookup = self._clock.now()
                     await self._log.catch_up()
-        return check(token)
+        deadline = self._clock.now() + TIMEOUT
+        while True:
+            with suppress(tokens.UnconfirmedTokenError):
+                return check(token)
+            # If something is invalidated during this request, the response is already out of date.
+            request = ConfirmRequest(token, self._log.machine.invalidated)
+            status = await self._confirm.run(request, deadline - self._clock.now())
+            self.tokens.confirm(token, request.invalidated, status)
+
+    async def _status_of(self, request: ConfirmRequest, timeout: float) -> TokenStatus:
+        """Tell an untrusted client whether a token is valid. Holding the token is sufficient."""
+        if self._log.machine.invalidated < request.invalidated and not await self._log.catch_up():
+            raise NoQuorumError(f"node {self._kernel.name!r} is behind and cannot catch up")
+        try:
+            identity = await self._check(self.tokens.inspect, request.token)
+        except UnauthorizedError as error:
+            if error.facts.get("problem") != "revoked":
+                raise
+            return TokenStatus(revocation=str(error))
+        return TokenStatus(tuple(sorted(identity.held)))

@@ -5,25 +5,42 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection
 
 import msgspec
 
+from microos._base.arguments import require_seconds
 from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
 from microos.auth import _tokens as tokens
-from microos.auth._accounts import Accounts
+from microos.auth._accounts import Accounts, require_list
 from microos.auth._driver import AuthDriver
 from microos.auth._issuer import Token
 from microos.auth._log import TIMEOUT
 from microos.auth._messages import (
+    AccountCredentials,
     AuthorizationCode,
+    AuthorizeRequest,
+    ClientRequest,
     ExchangeCode,
+    ExchangeRequest,
     IssueCode,
     LoginGranted,
     RefreshLogin,
+    RefreshRequest,
 )
-from microos.errors import NoQuorumError, UnauthorizedError
+from microos.auth._names import normalize_name
+from microos.auth._relay import RelayedOperation
+from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
+
+VERIFIER = re.compile(r"[A-Za-z0-9._~-]{43,128}")
+"""The syntax of a PKCE code verifier (RFC 7636, §4.1)."""
+
+LOOPBACK_PORT = re.compile(
+    r"^(http://(?:127\.0\.0\.1|\[::1\]|localhost))(?::[0-9]{1,5})?(?=[/?]|\Z)"
+)
+"""Matches a loopback redirect URI up to its port, which a native application picks at run time."""
 
 
 class Logins(Handle):
@@ -33,16 +50,22 @@ class Logins(Handle):
     step goes through the Raft log and can raise `NoQuorumError`, `UncertainError` or
     `OverloadedError`. If a step is cancelled, it may or may not take effect.
 
+    Pass the user's password and the client's secret along, so that the cluster checks them. Leaving
+    one out means that you vouch for that account, which needs the scope `microos:admin` if the
+    policy is enforced or this client joined with a token.
+
     Example:
         >>> verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # From RFC 7636.
         >>> challenge = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
         >>> uri = "https://shop.example/callback"
         >>> settings = microos.Settings.local(secret=microos.auth.generate_secret())
         >>> async with microos.aio.open(settings=settings) as node:
-        ...     _ = await node.auth.accounts.create("shop", redirects=[uri])
-        ...     _ = await node.auth.accounts.create("ann", user=True, scopes=["orders:read"])
+        ...     create, scopes = node.auth.accounts.create, ["orders:read"]
+        ...     _ = await create("shop", secret="", redirects=[uri], login_scopes=scopes)
+        ...     password = await create("ann", user=True, scopes=scopes)
         ...     code = await node.auth.logins.authorize(
-        ...         "shop", "ann", scopes=["orders:read"], redirect=uri, challenge=challenge
+        ...         "shop", "ann", password=password,
+        ...         scopes=scopes, redirect=uri, challenge=challenge,
         ...     )
         ...     await node.auth.logins.exchange("shop", code, redirect=uri, verifier=verifier)
         <Token for 900 s: orders:read>
@@ -54,50 +77,76 @@ class Logins(Handle):
         self._log = driver.log
         self._machine = driver.log.machine
         self._accounts = accounts
+        self._client_scopes: RelayedOperation[ClientRequest, list[str]] = RelayedOperation(
+            kernel, "client", ClientRequest, list[str], self._client_scopes_here, idempotent=True
+        )
+        self._authorize = RelayedOperation(
+            kernel, "authorize", AuthorizeRequest, str, self._authorize_here
+        )
+        self._exchange = RelayedOperation(
+            kernel, "exchange", ExchangeRequest, Token, self._exchange_here
+        )
+        self._refresh = RelayedOperation(
+            kernel, "refresh", RefreshRequest, Token, self._refresh_here
+        )
+
+    async def client_scopes(self, client: str, redirect: str) -> list[str]:
+        """Check a login link, and return the scopes that its client may request for users.
+
+        Args:
+            client: The account name of the OAuth client.
+            redirect: The redirect URI. It must be registered, apart from a loopback URI's port.
+
+        Raises:
+            RejectedError: If there is no such client with this URI (`invalid_request`). Don't
+                redirect the browser in that case.
+        """
+        return await self._client_scopes.run(ClientRequest(client, redirect), TIMEOUT)
 
     async def authorize(
         self,
         client: str,
         name: str,
         *,
+        password: str | None = None,
+        address: str | None = None,
         scopes: Collection[str],
         redirect: str,
         challenge: str,
         timeout: float = TIMEOUT,
     ) -> str:
-        """Return an authorization code for a user whom you have already authenticated.
+        """Log a user in, and return an authorization code.
 
         Args:
             client: The account name of the OAuth client.
             name: The account name of the user.
+            password: The user's password, or None (the default) to vouch for the user.
+            address: The user's IP address, for rate limiting as in `accounts.authenticate`.
             scopes: The requested scopes. Any scopes that the user lacks are omitted.
             redirect: The redirect URI, which the client must repeat in `exchange`.
             challenge: The PKCE code challenge, computed with S256.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            ConflictError: If the user has no account (`absent`).
-            UnauthorizedError: If the user's account was changed concurrently (`invalid_grant`).
+            RejectedError: If the client doesn't have this redirect URI (`invalid_request`).
+            UnauthorizedError: If the name or the password is wrong (`invalid_client`), the client
+                may not request a scope (`invalid_scope`), or the user's account was changed
+                concurrently (`invalid_grant`).
+            ConflictError: If you vouch for a user who has no account (`absent`).
         """
-        user, code = self._accounts._stored(name), self._driver.new_secret()
-        granted = tuple(scope for scope in dict.fromkeys(scopes) if scope in user.scopes)
-        record = AuthorizationCode(
-            tokens.digest(code),
-            client,
-            user.name,
-            granted,
-            redirect,
-            challenge,
-            valid_from=user.valid_from,
-        )
-        await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
-        return code
+        require_list("scopes", scopes)
+        require_seconds("timeout", timeout)
+        user = AccountCredentials(name, password, address, True)
+        request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
+        return await self._authorize.run(request, timeout)
 
     async def exchange(
         self,
         client: str,
         code: str,
         *,
+        secret: str | None = None,
+        address: str | None = None,
         redirect: str,
         verifier: str,
         issuer: str = "",
@@ -108,32 +157,34 @@ class Logins(Handle):
         Args:
             client: The account name of the OAuth client.
             code: The code from `authorize`. Reusing a code revokes the login that it created.
+            secret: The client's secret, or None (the default) to vouch for the client. A public
+                client needs neither.
+            address: The client's IP address, for rate limiting as in `accounts.authenticate`.
             redirect: The redirect URI that was passed to `authorize`.
-            verifier: The PKCE code verifier.
+            verifier: The PKCE code verifier: 43 to 128 letters, digits and `-._~`.
             issuer: The `iss` claim, as for `Auth.issue`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            UnauthorizedError: If the code is not valid for this client (`invalid_grant`).
+            RejectedError: If the verifier is malformed (`invalid_request`).
+            UnauthorizedError: If the secret is wrong (`invalid_client`), or the code is not valid
+                for this client (`invalid_grant`).
         """
-        digest = tokens.digest(code)
-        await self._require_known(lambda: digest in self._machine.codes, "code")
-        refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
-        login = login_of(refresh)
-        assert login is not None
-        command = ExchangeCode(
-            self._log.audit_context(client),
-            digest,
-            client,
-            redirect,
-            tokens.challenge_of(verifier),
-            login,
-            tokens.digest(refresh),
-        )
-        return await self._grant(command, refresh, issuer, timeout)
+        require_seconds("timeout", timeout)
+        credentials = AccountCredentials(client, secret, address, False)
+        request = ExchangeRequest(credentials, code, redirect, verifier, issuer)
+        return await self._exchange.run(request, timeout)
 
     async def refresh(
-        self, client: str, token: str, *, issuer: str = "", timeout: float = TIMEOUT
+        self,
+        client: str,
+        token: str,
+        *,
+        secret: str | None = None,
+        address: str | None = None,
+        scopes: Collection[str] | None = None,
+        issuer: str = "",
+        timeout: float = TIMEOUT,
     ) -> Token:
         """Redeem a refresh token, and return a new access token and refresh token.
 
@@ -141,25 +192,110 @@ class Logins(Handle):
             client: The account name of the OAuth client.
             token: The current refresh token. Reusing an old token revokes the login, except for a
                 single retry within ten seconds.
+            secret: The client's secret, as for `exchange`.
+            address: The client's IP address, for rate limiting as in `accounts.authenticate`.
+            scopes: The scopes of the new access token; all of the login's scopes by default. The
+                login itself keeps its scopes (RFC 6749, §6).
             issuer: The `iss` claim, as for `Auth.issue`.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            UnauthorizedError: If the token is not valid for this client (`invalid_grant`).
+            UnauthorizedError: If the secret is wrong (`invalid_client`), the login lacks a scope
+                (`invalid_scope`), or the token has expired or isn't this client's
+                (`invalid_grant`).
         """
-        login, next = login_of(token), self._driver.new_secret()
+        require_list("scopes", scopes)
+        require_seconds("timeout", timeout)
+        credentials = AccountCredentials(client, secret, address, False)
+        wanted = None if scopes is None else tuple(scopes)
+        return await self._refresh.run(RefreshRequest(credentials, token, wanted, issuer), timeout)
+
+    # The remaining methods run on a node that holds the accounts.
+
+    async def _client_scopes_here(self, request: ClientRequest, timeout: float) -> list[str]:
+        name, redirect = normalize_name(request.client), _without_port(request.redirect)
+        if name not in self._machine.accounts:
+            await self._log.catch_up()
+        client = self._machine.accounts.get(name)
+        if (
+            client is None
+            or client.is_disabled
+            or redirect not in map(_without_port, client.redirects)
+        ):
+            raise RejectedError(
+                "the requesting application is not registered with this redirect URL; ask its "
+                "developers to verify client_id and redirect_uri",
+                reason="invalid_request",
+            )
+        return list(client.login_scopes)
+
+    async def _authorize_here(self, request: AuthorizeRequest, timeout: float) -> str:
+        client = request.client
+        check_login_scopes(
+            client.client, request.scopes, await self._client_scopes_here(client, timeout)
+        )
+        if request.user.secret is None:
+            user = self._accounts._stored(await self._driver.secrets.identify(request.user))
+        else:
+            user = await self._driver.secrets.authenticate(request.user)
+        code = self._driver.new_secret()
+        record = AuthorizationCode(
+            tokens.digest(code),
+            normalize_name(client.client),
+            user.name,
+            tuple(scope for scope in dict.fromkeys(request.scopes) if scope in user.scopes),
+            client.redirect,
+            request.challenge,
+            valid_from=user.valid_from,
+        )
+        await self._log.submit(IssueCode(self._log.audit_context(user.name), record), timeout)
+        return code
+
+    async def _exchange_here(self, request: ExchangeRequest, timeout: float) -> Token:
+        client = await self._driver.secrets.identify(request.client)
+        if not VERIFIER.fullmatch(request.verifier):
+            raise RejectedError(
+                "the PKCE code verifier must consist of 43 to 128 letters, digits and - . _ ~",
+                reason="invalid_request",
+            )
+        digest = tokens.digest(request.code)
+        await self._require_known(lambda: digest in self._machine.codes, "code")
+        refresh = f"{self._kernel.runtime.entropy(12).hex()}.{self._driver.new_secret()}"
+        login, context = login_of(refresh), self._log.audit_context(client)
+        assert login is not None
+        command = ExchangeCode(
+            context,
+            digest,
+            client,
+            request.redirect,
+            tokens.challenge_of(request.verifier),
+            login,
+            tokens.digest(refresh),
+            context.time + int(self._kernel.settings.auth.login_ttl * 1000),
+        )
+        return await self._grant(command, refresh, None, request.issuer, timeout)
+
+    async def _refresh_here(self, request: RefreshRequest, timeout: float) -> Token:
+        client, login = await self._driver.secrets.identify(request.client), login_of(request.token)
         if login is None:
             raise UnauthorizedError("the token is not a refresh token", reason="invalid_grant")
         await self._require_known(lambda: login in self._machine.logins, "refresh token")
-        refresh = f"{token.partition('.')[0]}.{next}"
+        # Check this first, so that the client's refresh token stays valid.
+        granted = self._machine.logins[login].scopes
+        if missing := [scope for scope in request.scopes or () if scope not in granted]:
+            raise UnauthorizedError(
+                f"the login doesn't include the scope {missing[0]}; log in again to request it",
+                reason="invalid_scope",
+            )
+        refresh = f"{request.token.partition('.')[0]}.{self._driver.new_secret()}"
         command = RefreshLogin(
             self._log.audit_context(client),
             client,
             login,
-            tokens.digest(token),
+            tokens.digest(request.token),
             tokens.digest(refresh),
         )
-        return await self._grant(command, refresh, issuer, timeout)
+        return await self._grant(command, refresh, request.scopes, request.issuer, timeout)
 
     async def _require_known(self, is_known: Callable[[], bool], what: str) -> None:
         """Reject an unknown code or refresh token without submitting a command.
@@ -186,17 +322,45 @@ class Logins(Handle):
         )
 
     async def _grant(
-        self, command: ExchangeCode | RefreshLogin, refresh: str, issuer: str, timeout: float
+        self,
+        command: ExchangeCode | RefreshLogin,
+        refresh: str,
+        requested: Collection[str] | None,
+        issuer: str,
+        timeout: float,
     ) -> Token:
         result = await self._log.submit(command, timeout)
         assert isinstance(result, LoginGranted)
         login = result.login
-        account = self._accounts._stored(login.account)
-        scopes = [scope for scope in login.scopes if scope in account.scopes]
+        user, client = map(self._accounts._stored, (login.account, login.client))
+        scopes = [
+            scope
+            for scope in login.scopes
+            if scope in user.scopes
+            and scope in client.login_scopes
+            and (requested is None or scope in requested)
+        ]
+        remaining = (login.expires - command.audit_context.time) / 1000
+        ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, remaining))
         token = await self._driver.issuer.issue(
-            account, scopes, client=login.client, login=login.id, issuer=issuer
+            user, scopes, client=login.client, login=login.id, ttl=ttl, issuer=issuer
         )
         return msgspec.structs.replace(token, refresh_token=refresh)
+
+
+def check_login_scopes(client: str, requested: Collection[str], allowed: Collection[str]) -> None:
+    """Raise `UnauthorizedError` unless a client may request these scopes for a user."""
+    if missing := sorted(set(requested) - set(allowed)):
+        raise UnauthorizedError(
+            f"the client {client!r} may not request the scope {missing[0]} for its users; add it "
+            "with `microos account update --login-scope`",
+            reason="invalid_scope",
+        )
+
+
+def _without_port(redirect: str) -> str:
+    """Remove the port from a loopback redirect URI, because any is allowed (RFC 8252, §7.3)."""
+    return LOOPBACK_PORT.sub(r"\1", redirect)
 
 
 def login_of(refresh_token: str) -> str | None:

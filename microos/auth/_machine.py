@@ -14,6 +14,10 @@ invalidated token, and the login is revoked when that client next tries to refre
 Expiry is based on the timestamps in the Raft log, so all nodes agree on when an entry expires.
 These timestamps don't advance while the cluster is down.
 
+Untrusted clients receive the rules and the public keys, but never private keys, hashes, logins,
+codes or revocations. They learn only that something was invalidated, and then ask a member about
+each token that they use.
+
 Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
 """
 
@@ -27,9 +31,19 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import SessionId, pack_position
-from microos._security.access import LEEWAY, EnforcementMode, Rule
+from microos._security.access import (
+    ADMIN,
+    ADMIN_READ,
+    LEEWAY,
+    Authorizer,
+    EnforcementMode,
+    Rule,
+    actor,
+    command_scope,
+)
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
+    HIDDEN_HASH,
     AddRule,
     AddSigningKey,
     AuthCommand,
@@ -96,6 +110,21 @@ They are recorded in a separate audit trail, so that a flood of logins can't evi
 records.
 """
 
+ADMIN_OPERATIONS = {
+    CreateAccount: "account.create",
+    UpdateAccount: "account.update",
+    DeleteAccount: "account.delete",
+    AddRule: "policy.add",
+    RemoveRule: "policy.remove",
+    SetPolicyMode: "policy.mode",
+}
+"""The commands that an untrusted client may submit, and their operations' names in the policy."""
+
+ACCOUNT_READ = "microos:account:read"
+
+VIEW_AUDIT_RECORDS = 100
+"""The number of records per trail in an untrusted client's view, which is resent on each change."""
+
 
 class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     revision: int = 0
@@ -110,6 +139,7 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
     rejections: dict[str, AuditSnapshot] = {}
+    invalidated: int = 0
 
 
 class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
@@ -130,6 +160,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def load(self, state: _AuthState) -> None:
         self.revision = state.revision
         """The Raft log position of the last command."""
+        self.invalidated = state.invalidated
+        """The position of the last command that changed the accounts, keys or revocations."""
         self.mode = state.mode
         self.accounts = {account.name: account for account in state.accounts}
         self.keys = {key.id: key for key in state.keys}
@@ -180,6 +212,8 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                         f"account {account.name!r} is at version {current.version}, but the "
                         f"update expected version {account.version}; reload the account and retry"
                     )
+                if account.secret == HIDDEN_HASH:
+                    account = msgspec.structs.replace(account, secret=current.secret)
                 changes = _describe_changes(current, account)
                 self._put(account, version=current.version + 1, ends_tokens=ends_tokens)
                 self._log(command, "change account", account.name, changes)
@@ -187,6 +221,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             case DeleteAccount(_, name):
                 self._account(name)
                 del self.accounts[name]
+                self.invalidated = self.revision
                 self._end_logins_of(name)
                 self._log(command, "delete account", name)
                 return AuthCommandApplied()
@@ -253,6 +288,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         self.accounts[account.name] = msgspec.structs.replace(
             account, version=version, valid_from=valid_from
         )
+        self.invalidated = self.revision
         if ends_tokens:
             self._end_logins_of(account.name)
 
@@ -285,6 +321,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                     expires=command.audit_context.time + REVOCATION_RETENTION * 1000,
                 )
             self.keys[command.key.id] = msgspec.structs.replace(command.key, replaced=0, expires=0)
+            self.invalidated = self.revision
             details = "all earlier keys invalidated" * command.invalidates
             self._log(command, "replace signing key", command.key.id, details)
         return AuthCommandApplied()
@@ -324,6 +361,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             code.scopes,
             command.refresh,
             now + LOGIN_TTL * SECOND,
+            command.expires,
         )
         self.logins[login.id] = login
         return LoginGranted(login)
@@ -343,6 +381,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid_grant(
                 "the refresh token is invalid, has expired, or was issued to another client"
             )
+        if command.audit_context.time >= login.expires:
+            del self.logins[login.id]
+            raise _invalid_grant("the login has reached its maximum age (auth.login_ttl)")
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
@@ -378,6 +419,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         """
         self.logins.pop(id, None)
         self.revoked.pop(id, None)
+        self.invalidated = self.revision
         if len(self.revoked) < limits.REVOKED_MAX:
             self.revoked[id] = now + REVOCATION_RETENTION * SECOND
         elif name in self.accounts:
@@ -419,6 +461,47 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         trail = self.login_audit if action in LOGIN_ACTIONS else self.audit
         trail.append(command.audit_context.record(self.revision, action, target, details))
 
+    # Untrusted clients.
+
+    def authorize(self, command: AuthCommand, access: Authorizer) -> None:
+        operation = ADMIN_OPERATIONS.get(type(command))
+        if operation is None:
+            return super().authorize(command, access)
+        access.require_scope(operation, ADMIN)
+        if command.audit_context.by != access.actor():
+            access.reject(operation, "its audit record names another account")
+        return None
+
+    def view(self, access: Authorizer) -> _AuthState:
+        who = actor.get()
+        identity = None if who is None else who.identity
+        scopes = frozenset() if identity is None else identity.scopes
+        if command_scope(ACCOUNT_READ, scopes) in scopes:
+            accounts = [*self.accounts.values()]
+        else:
+            own = None if identity is None else self.accounts.get(identity.name)
+            accounts = [] if own is None else [own]
+        replace = msgspec.structs.replace
+        state = _AuthState(
+            # Unlike the actual revision, this doesn't change with every login.
+            revision=self.invalidated,
+            invalidated=self.invalidated,
+            mode=self.mode,
+            accounts=tuple(replace(each, secret=each.secret and HIDDEN_HASH) for each in accounts),
+            keys=tuple(replace(key, encrypted_key=b"") for key in self.trusted_keys().values()),
+            rules=tuple(self.rules.values()),
+        )
+        if command_scope(ADMIN_READ, scopes) not in scopes:
+            return state
+        return replace(
+            state,
+            audit=self.audit.tail(VIEW_AUDIT_RECORDS),
+            login_audit=self.login_audit.tail(VIEW_AUDIT_RECORDS),
+            rejections={
+                action: trail.tail(VIEW_AUDIT_RECORDS) for action, trail in self.rejections.items()
+            },
+        )
+
     # Snapshots and invariants.
 
     def dump(self) -> _AuthState:
@@ -435,6 +518,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             self.audit.snapshot(),
             self.login_audit.snapshot(),
             {action: trail.snapshot() for action, trail in self.rejections.items()},
+            self.invalidated,
         )
 
     def check(self) -> None:
@@ -474,6 +558,8 @@ def _describe_changes(old: StoredAccount, new: StoredAccount) -> str:
         found.append("disabled" if new.is_disabled else "enabled")
     if old.scopes != new.scopes:
         found.append(f"scopes: {' '.join(new.scopes) or 'none'}")
+    if old.login_scopes != new.login_scopes:
+        found.append(f"login scopes: {' '.join(new.login_scopes) or 'none'}")
     if old.redirects != new.redirects:
         found.append("redirect URLs")
     if old.metadata != new.metadata:

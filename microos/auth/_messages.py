@@ -1,4 +1,5 @@
-"""The records and commands of the auth state machine, as stored in the Raft log.
+"""The records and commands of the auth state machine, as stored in the Raft log, and the requests
+that untrusted clients relay to a member.
 
 Commands never contain plaintext secrets. Passwords are hashed with Argon2id, generated secrets,
 authorization codes and refresh tokens are hashed with SHA-256, and private keys are encrypted with
@@ -25,6 +26,9 @@ It has no upper bound, because a login's expiry time may exceed the maximum time
 entry (`raft/messages.py`).
 """
 
+HIDDEN_HASH = "*"
+"""Replaces a hash in an untrusted client's view. In `UpdateAccount`, it keeps the current hash."""
+
 RejectionAction = Literal["reject token", "reject backup", "fetch provider keys"]
 """The audit actions that record bad input or a failure, rather than a change."""
 
@@ -43,7 +47,7 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
     through it.
     """
     scopes: Strings = ()
-    """The scopes that the account's tokens may carry."""
+    """The scopes that the account's own tokens may carry."""
     redirects: Strings = ()
     """The registered redirect URIs. A client needs at least one to use the login flow."""
     metadata: Metadata = {}
@@ -55,6 +59,8 @@ class StoredAccount(msgspec.Struct, frozen=True, array_like=True):
     """A counter that increases with every change."""
     valid_from: Number = 0
     """Tokens issued before this log revision are invalid."""
+    login_scopes: Strings = ()
+    """The scopes that this client may request for its users. The client doesn't hold them."""
 
     def __repr__(self) -> str:
         return f"<Account {self.name}: {' '.join(self.scopes) or 'no scopes'}>"
@@ -80,7 +86,7 @@ class SigningKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
-    """A user's session with one OAuth client. It expires if its refresh token goes unused."""
+    """A user's session with one OAuth client. It ends at `expires`, or earlier if unused."""
 
     id: Name
     client: Name
@@ -89,6 +95,9 @@ class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
     refresh: Digest
     """The digest of the current refresh token."""
     ends: LogTime
+    """When the current refresh token expires."""
+    expires: Number
+    """When the login expires, as Unix time in milliseconds, so that downtime doesn't extend it."""
     previous: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The previous refresh token's digest, which is accepted once more until `previous_ends`."""
     previous_ends: LogTime = 0
@@ -188,6 +197,8 @@ class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
     login: Name
     """The ID of the new login."""
     refresh: Digest
+    expires: Number = (1 << 62) - 1
+    """When the login expires, as Unix time in milliseconds."""
 
 
 class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -255,6 +266,81 @@ class LoginGranted(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 AuthResult = AuthCommandApplied | LoginGranted
+
+
+# Requests that an untrusted client relays to a member. They never enter the Raft log.
+
+
+class AccountCredentials(msgspec.Struct, frozen=True, array_like=True):
+    """An unverified claim to be an account."""
+
+    name: str
+    secret: str | None
+    """The plaintext secret, or None if the caller says that it has verified the secret itself."""
+    address: str | None = None
+    """The end user's address, for the limits on guesses."""
+    is_user: bool | None = None
+    """The kind of account that is acceptable, or None for both."""
+
+    def __repr__(self) -> str:
+        return f"<Credentials for {self.name!r}>"
+
+
+class IssueRequest(msgspec.Struct, frozen=True, array_like=True):
+    credentials: AccountCredentials
+    scopes: tuple[str, ...] | None
+    ttl: Annotated[float, msgspec.Meta(ge=1.0)]
+    audience: tuple[str, ...] = ()
+    issuer: str = ""
+
+
+class ConfirmRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks whether a token, whose signature the client has verified, has been revoked."""
+
+    token: str
+    invalidated: Number
+    """`AuthMachine.invalidated` as the client knows it. The response must be at least as recent."""
+
+
+class TokenStatus(msgspec.Struct, frozen=True, array_like=True):
+    held: tuple[str, ...] = ()
+    """All scopes of the token's account."""
+    revocation: str = ""
+    """The error message if the token has been revoked."""
+
+
+class RevokeRequest(msgspec.Struct, frozen=True, array_like=True):
+    token: str
+    client: AccountCredentials | None
+
+
+class ClientRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for the scopes that a login client may request."""
+
+    client: str
+    redirect: str
+
+
+class AuthorizeRequest(msgspec.Struct, frozen=True, array_like=True):
+    client: ClientRequest
+    user: AccountCredentials
+    scopes: tuple[str, ...]
+    challenge: str
+
+
+class ExchangeRequest(msgspec.Struct, frozen=True, array_like=True):
+    client: AccountCredentials
+    code: str
+    redirect: str
+    verifier: str
+    issuer: str
+
+
+class RefreshRequest(msgspec.Struct, frozen=True, array_like=True):
+    client: AccountCredentials
+    token: str
+    scopes: tuple[str, ...] | None
+    issuer: str
 
 
 class AuthStateChanged(msgspec.Struct, frozen=True):

@@ -7,15 +7,17 @@ once the new token is available.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 import trio
 
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity, actor, has_user
 from microos.auth._issuer import TokenIssuer
-from microos.auth._log import AuthLog
-from microos.auth._secrets import SecretChecker
-from microos.auth._tokens import UnknownKeyError
+from microos.auth._log import TIMEOUT, AuthLog
+from microos.auth._messages import AccountCredentials, IssueRequest
+from microos.auth._tokens import UnconfirmedTokenError, UnknownKeyError
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.settings import AuthSettings
 
@@ -47,7 +49,6 @@ class ServiceToken:
         settings: AuthSettings,
         log: AuthLog,
         issuer: TokenIssuer,
-        secrets: SecretChecker,
     ) -> None:
         self._kernel = kernel
         self._access = kernel.access
@@ -55,7 +56,6 @@ class ServiceToken:
         self._settings = settings
         self._log = log
         self._issuer = issuer
-        self._secrets = secrets
         self._is_valid = trio.Event()
         self.has_tried = trio.Event()
         """Set after the first attempt to obtain the token."""
@@ -70,7 +70,12 @@ class ServiceToken:
             delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
                 own = self._access.own = await self._issue()
-                self._is_valid.set()
+                if self._kernel.local.is_untrusted:
+                    # What this client may read depends on its token.
+                    with suppress(MicroosError):
+                        await self._kernel.log.barrier(timeout=TIMEOUT)
+                if self._access.own is own:
+                    self._is_valid.set()
                 delay = RENEW_AFTER * (own.expires - self._clock.wall())
             except MicroosError as error:
                 if isinstance(error, UnauthorizedError) and not self._is_valid.is_set():
@@ -86,10 +91,13 @@ class ServiceToken:
     async def _issue(self) -> Identity:
         settings = self._settings
         # With a client key of its own, the renewal isn't delayed by anyone else's wrong guesses.
-        account = await self._secrets.authenticate(
+        credentials = AccountCredentials(
             settings.client_id, settings.client_secret, "auth.client_secret"
         )
-        token = await self._issuer.issue(account, settings.scopes or None)
+        request = IssueRequest(credentials, settings.scopes or None, settings.token_ttl)
+        token = await self._issuer.request(request)
+        if self._kernel.local.is_untrusted:
+            await self._log.catch_up()  # The member may just have created the signing key.
         return await self._issuer.verify(token.access_token)
 
     def revalidate(self) -> None:
@@ -99,6 +107,8 @@ class ServiceToken:
             return
         try:
             self._issuer.tokens.verify(own.token)
+        except UnconfirmedTokenError:
+            pass  # The driver asks a member, and then calls this method again.
         except UnauthorizedError as error:
             # If only the signing key has been revoked, the account keeps its permissions in this
             # process during the renewal, so that reads and watches aren't denied in the meantime.
@@ -137,6 +147,9 @@ class ServiceToken:
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == rejected:
                 await self._log.catch_up()  # The token may have just been revoked.
+                with suppress(MicroosError):
+                    await self._issuer.inspect(rejected)  # An untrusted client must ask a member.
+                self.revalidate()
             await self._is_valid.wait()
         own = self._access.own
         return "" if own is None or own.token == rejected else own.token

@@ -16,6 +16,7 @@ from hmac import compare_digest
 
 from microos._base.extras import missing_extra
 from microos._security.keyring import DecryptionError, Keyring
+from microos.auth._names import normalize_name
 
 MEMORY = 19 * 1024
 """Argon2's memory cost, in KiB."""
@@ -100,12 +101,12 @@ def create_recovery_proof(keyring: Keyring, name: str, nonce: bytes) -> bytes:
     Args:
         nonce: 12 random bytes.
     """
-    return keyring.encrypt_value(b"", nonce, ("account recovery", name.lower()))
+    return keyring.encrypt_value(b"", nonce, ("account recovery", normalize_name(name)))
 
 
 def verify_recovery_proof(keyring: Keyring, name: str, proof: bytes) -> bool:
     """Return whether a recovery proof is valid for this account."""
     try:
-        return keyring.decrypt_value(proof, ("account recovery", name.lower())) == b""
+        return keyring.decrypt_value(proof, ("account recovery", normalize_name(name))) == b""
     except DecryptionError:
         return False

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from microos._base.handle import Handle, any_thread
+from microos._cluster.kernel import Kernel
 from microos._security.access import (
     ADMIN,
     ANY_ACCOUNT,
-    Authorizer,
     Decision,
     EnforcementMode,
     Rule,
@@ -37,10 +37,12 @@ class AccessPolicy(Handle):
         False
     """
 
-    def __init__(self, driver: AuthDriver, access: Authorizer, accounts: Accounts) -> None:
+    def __init__(self, kernel: Kernel, driver: AuthDriver, accounts: Accounts) -> None:
         self._log = driver.log
         self._issuer = driver.issuer
-        self._access = access
+        self._driver = driver
+        self._access = kernel.access
+        self._is_untrusted = kernel.local.is_untrusted
         self._accounts = accounts
 
     @any_thread
@@ -140,8 +142,8 @@ class AccessPolicy(Handle):
             RejectedError: If enforcement would lock everyone out, because no account has the
                 `microos:admin` scope or the cluster has no secret.
         """
-        self._access.require_scope("policy.mode", ADMIN)
-        if mode == "enforce":
+        self._driver.require_readable("policy.mode", ADMIN)
+        if mode == "enforce" and not self._is_untrusted:
             # Raises if there is no cluster secret, because no account could then obtain a token.
             self._issuer.keyring()
         if mode == "enforce" and not any(

@@ -14,15 +14,22 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from microos._base.networks import client_of
+from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
+from microos._security.access import ADMIN, actor
 from microos.auth import _passwords as passwords
-from microos.auth._guesses import GuessLimiter
+from microos.auth._guesses import GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
-from microos.auth._messages import StoredAccount
+from microos.auth._messages import AccountCredentials, StoredAccount
+from microos.auth._names import normalize_name
 from microos.errors import UnauthorizedError
 
 HASHES_MAX = 2
 """The maximum number of hashes computed concurrently. Each uses a CPU core and 19 MiB of memory."""
+
+ADDRESS_LENGTH = 100
+"""The number of characters that count in an address that an untrusted client reports."""
 
 T = TypeVar("T")
 
@@ -51,6 +58,7 @@ class SecretChecker:
         self._hashes = trio.CapacityLimiter(HASHES_MAX)
         self._strength_checks = trio.CapacityLimiter(1)  # zxcvbn isn't thread-safe.
         self._guesses = GuessLimiter()
+        self._relayed_guesses = MachineGuessLimiter()
 
     async def hashed(self, name: str, secret: str) -> str:
         """Return the hash of a secret that was chosen for the account `name`.
@@ -65,46 +73,80 @@ class SecretChecker:
                 passwords.hash_secret, secret, self._kernel.runtime.entropy
             )
 
-    async def authenticate(self, name: str, secret: str, address: str | None) -> StoredAccount:
-        """Return the account if the secret is correct. See `Accounts.authenticate`.
+    async def authenticate(self, credentials: AccountCredentials) -> StoredAccount:
+        """Return the account if the secret is correct. See `Accounts.authenticate`."""
+        name, secret = normalize_name(credentials.name), credentials.secret or ""
+        address, machine = credentials.address, ""
+        if (caller := actor.get()) is not None and caller.client:
+            machine = registered_id(caller.client)
+            # The suffix prevents a machine from using up the attempts of other addresses.
+            address = f"{client_of((address or 'a client')[:ADDRESS_LENGTH])} via {machine}"
 
-        Args:
-            address: An IP address, any other string that identifies the client, or None.
-        """
-        name = name.lower()
-        account = self._log.machine.accounts.get(name)
-        matches = await self._verify(name, secret, account, address)
+        def find() -> StoredAccount | None:
+            found = self._log.machine.accounts.get(name)
+            return found if found and credentials.is_user in (None, found.is_user) else None
+
+        account = find()
+        matches = await self._verify(name, secret, account, address, machine)
         if not matches:
             await self._log.catch_up()
-        current = self._log.machine.accounts.get(name)
         # The account changed while we were verifying the secret.
-        if current is not None and current is not account:
+        if (current := find()) is not None and current is not account:
             account = current
-            matches = await self._verify(name, secret, account, address)
+            matches = await self._verify(name, secret, account, address, machine)
         if account is None or not matches:
-            self._kernel.telemetry.emit(
-                "auth", AuthenticationFailed("" if account is None else account.name, address)
-            )
+            known = name if name in self._log.machine.accounts else ""
+            self._kernel.telemetry.emit("auth", AuthenticationFailed(known, address))
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
         return account
 
+    async def identify(self, credentials: AccountCredentials) -> str:
+        """Return the name of a party to a login, once it is entitled to act as that account.
+
+        A public client needs no secret. Otherwise, only an administrator may leave the secret out,
+        because the result is the same as knowing every account's secret.
+        """
+        name = normalize_name(credentials.name)
+        if not credentials.secret and credentials.is_user is False:
+            if name not in self._log.machine.accounts:
+                await self._log.catch_up()
+            client = self._log.machine.accounts.get(name)
+            if client is not None and not (client.secret or client.is_user):
+                return name
+        if credentials.secret is None:
+            self._kernel.access.require_scope("token.impersonate", ADMIN)
+            return name
+        return (await self.authenticate(credentials)).name
+
     async def _verify(
-        self, name: str, secret: str, account: StoredAccount | None, address: str | None
+        self,
+        name: str,
+        secret: str,
+        account: StoredAccount | None,
+        address: str | None,
+        machine: str,
     ) -> bool:
-        """Return whether a secret is correct. Every kind of failure takes equally long."""
+        """Return whether a secret is correct. Failures take equally long, whatever the cause."""
         hash = "" if account is None or account.is_disabled else account.secret
         if passwords.matches_generated(secret, hash):
             return True
-        self._guesses.check(name, address, self._clock.now())
+        self._check_limits(name, address, machine)
         async with self._hashes:
             # Concurrent guesses all pass the first check before any of them has failed.
-            self._guesses.check(name, address, self._clock.now())
+            self._check_limits(name, address, machine)
             matches = await self._run_in_thread(passwords.verify_secret, secret, hash)
             if matches:
                 self._guesses.record_success(name, address)
             else:
                 self._guesses.record_failure(name, address, self._clock.now())
+                if machine:
+                    self._relayed_guesses.record_failure(name, machine, self._clock.now())
             return matches
+
+    def _check_limits(self, name: str, address: str | None, machine: str) -> None:
+        self._guesses.check(name, address, self._clock.now())
+        if machine:
+            self._relayed_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""

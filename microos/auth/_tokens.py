@@ -32,7 +32,7 @@ from microos._base.extras import missing_extra
 from microos._security.access import LEEWAY, Identity
 from microos._security.keyring import Keyring
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX, AuthMachine
-from microos.auth._messages import SigningKey, StoredAccount, TokenProblem
+from microos.auth._messages import SigningKey, StoredAccount, TokenProblem, TokenStatus
 from microos.errors import LimitError, UnauthorizedError
 
 ALGORITHM = "ES256"
@@ -66,6 +66,10 @@ class UnknownKeyError(UnauthorizedError):
 
 class NewerTokenError(UnauthorizedError):
     """The token is authentic, but was issued after an account change that this node lacks."""
+
+
+class UnconfirmedTokenError(Exception):
+    """An untrusted client must ask a member whether an authentic token has been revoked."""
 
 
 def jose() -> Any:
@@ -153,6 +157,7 @@ class TokenCodec:
         issuer: A function that returns this cluster's issuer name.
         services: This process's services, which are the audiences that it accepts.
         wall: A function that returns the current Unix time.
+        has_accounts: False on an untrusted client, which relies on `confirm` instead.
     """
 
     def __init__(
@@ -161,6 +166,8 @@ class TokenCodec:
         issuer: Callable[[], str],
         services: Collection[str],
         wall: Callable[[], float],
+        *,
+        has_accounts: bool = True,
     ) -> None:
         self._machine = machine
         self._issuer = issuer
@@ -172,6 +179,9 @@ class TokenCodec:
         """The identities of the verified tokens that are currently valid."""
         self._public: dict[str, Any] = {}
         """The public keys that have been imported to verify signatures, keyed by key ID."""
+        self._has_accounts = has_accounts
+        self._confirmed: dict[str, tuple[int, TokenStatus]] = {}
+        """Members' responses about tokens, and the `AuthMachine.invalidated` that they hold for."""
         self._private: tuple[str, Any] = ("", None)
 
     def changed(self) -> None:
@@ -183,6 +193,12 @@ class TokenCodec:
         if not self._public.keys() <= self._machine.trusted_keys().keys():
             self._public.clear()
             self._signed.clear()
+            self._confirmed.clear()
+
+    def confirm(self, token: str, invalidated: int, status: TokenStatus) -> None:
+        """Remember a member's response about a token, until the next invalidation."""
+        if token in self._signed:
+            self._confirmed[token] = (invalidated, status)
 
     def sign(
         self,
@@ -243,6 +259,7 @@ class TokenCodec:
 
         Raises:
             UnknownKeyError, NewerTokenError: If this node may need to catch up with the Raft log.
+            UnconfirmedTokenError: If a member must confirm the token first.
             UnauthorizedError: If the token is invalid; the message says why.
             ImportError: If the `auth` extra is not installed.
         """
@@ -264,6 +281,7 @@ class TokenCodec:
                 oldest = next(iter(self._signed))
                 del self._signed[oldest]
                 self._known.pop(oldest, None)
+                self._confirmed.pop(oldest, None)
             self._signed[token] = signed
         key_id, claims = signed
         now, issuer = self._wall(), self._issuer()
@@ -287,7 +305,7 @@ class TokenCodec:
             min(claims.exp, key_expiry - LEEWAY),
             claims.meta,
             token,
-            self._held_scopes(claims),
+            self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token),
         )
 
     def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:
@@ -343,6 +361,15 @@ class TokenCodec:
         if origin != issuer:
             return _foreign_token(origin, issuer, kind)
         return invalid_token("forged", reason, kind)
+
+    def _confirmed_scopes(self, token: str) -> frozenset[str]:
+        """Like `_held_scopes`, but according to a member."""
+        invalidated, status = self._confirmed.get(token, (None, None))
+        if status is None or invalidated != self._machine.invalidated:
+            raise UnconfirmedTokenError
+        if status.revocation:
+            raise UnauthorizedError(status.revocation, reason="unauthenticated", problem="revoked")
+        return frozenset(status.held)
 
     def _held_scopes(self, claims: _TokenClaims) -> frozenset[str]:
         """Return all scopes of a token's account, or raise an error if the token was revoked."""

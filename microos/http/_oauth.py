@@ -30,23 +30,22 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from hashlib import sha256
 from hmac import compare_digest
 from html import escape
 from math import ceil
 from secrets import token_urlsafe
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
 
-from microos._security.access import ADMIN, ADMIN_READ
-from microos.auth._accounts import Account
+from microos._security.access import command_scope
+from microos.auth._logins import check_login_scopes
 from microos.auth._tokens import claims_of
 from microos.errors import (
-    ConflictError,
     MicroosError,
     OverloadedError,
     RejectedError,
@@ -60,6 +59,9 @@ from microos.http._responses import RawResponse
 
 PARAMETERS_MAX = 50
 """The maximum number of parameters in a query string or form."""
+
+INTROSPECT = "microos:token:read"
+"""The scope with which a resource server can introspect any token."""
 
 COOKIE = "microos_login"
 
@@ -124,8 +126,6 @@ FORM = """{problem}<p><b>{client}</b> wants to use your account{scopes}
 <button name="answer" value="deny" formnovalidate>Cancel</button>
 </form>"""
 
-T = TypeVar("T")
-
 
 class OAuthRequest(msgspec.Struct, frozen=True):
     """A framework-independent HTTP request to an OAuth endpoint."""
@@ -188,24 +188,24 @@ class AuthorizationServer:
 
     def _token(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
         auth, kind = self._get_node().auth, _required(form, "grant_type")
-        issuer = self._issuer(request)
+        scopes = form["scope"].split() if "scope" in form else None
+        options = {"address": request.host, "issuer": self._issuer(request)}
         if kind == "client_credentials":
-            scopes = form["scope"].split() if "scope" in form else None
-            token = self._with_credentials(
-                request, form, partial(auth.issue, scopes=scopes, issuer=issuer)
-            )
+            token = auth.issue(*_credentials(request, form), scopes=scopes, user=False, **options)
         elif kind == "authorization_code":
+            client, secret = _credentials(request, form)
             token = auth.logins.exchange(
-                self._client(request, form).name,
+                client,
                 _required(form, "code"),
+                secret=secret,
                 redirect=_required(form, "redirect_uri"),
                 verifier=_required(form, "code_verifier"),
-                issuer=issuer,
+                **options,
             )
         elif kind == "refresh_token":
-            client = self._client(request, form)
+            client, secret = _credentials(request, form)
             token = auth.logins.refresh(
-                client.name, _required(form, "refresh_token"), issuer=issuer
+                client, _required(form, "refresh_token"), secret=secret, scopes=scopes, **options
             )
         else:
             raise _oauth_error("unsupported_grant_type", f"unsupported grant type {kind!r}")
@@ -218,22 +218,23 @@ class AuthorizationServer:
         return fields | ({"refresh_token": token.refresh_token} if token.refresh_token else {})
 
     def _introspect(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        auth = self._get_node().auth
-        caller, token = (
-            self._with_credentials(request, form, auth.accounts.authenticate),
-            _required(form, "token"),
-        )
-        try:
-            identity = auth.verify(token)
-        except UnauthorizedError:
-            return {"active": False}
-        if identity.client != caller.name and not {ADMIN, ADMIN_READ} & {*caller.scopes}:
+        auth, credentials = self._get_node().auth, _credentials(request, form)
+        caller = auth.accounts.authenticate(*credentials, address=request.host, user=False)
+        token = _required(form, "token")
+        identity = auth.introspect(token)
+        if identity is None or not (
+            caller.name == identity.client
+            or caller.name in identity.audience
+            or command_scope(INTROSPECT, caller.scopes) in caller.scopes
+        ):
             return {"active": False}  # RFC 7662, §2.2
         return {"active": True, "token_type": "Bearer", **claims_of(token)}
 
     def _revoke(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
-        client = self._client(request, form)
-        self._get_node().auth.revoke(_required(form, "token"), client=client.name)
+        client, secret = _credentials(request, form)
+        self._get_node().auth.revoke(
+            _required(form, "token"), client=client, secret=secret, address=request.host
+        )
         return {}
 
     def _keys(self, request: OAuthRequest, form: Mapping[str, str]) -> Any:
@@ -259,38 +260,6 @@ class AuthorizationServer:
             "authorization_response_iss_parameter_supported": True,
         }
 
-    def _client(self, request: OAuthRequest, form: Mapping[str, str]) -> Account:
-        """Authenticate the client. Public clients have no secret, so they send only their ID."""
-        auth = self._get_node().auth
-        name, secret = _credentials(request, form)
-        client = _account(auth, name)
-        if client is not None and not (secret or client.has_secret or client.is_user):
-            return client
-        client = self._with_credentials(request, form, auth.accounts.authenticate)
-        return client  # type: ignore[no-any-return]
-
-    def _with_credentials(
-        self, request: OAuthRequest, form: Mapping[str, str], check: Callable[..., T]
-    ) -> T:
-        """Call a `node.auth` function with the client's ID and secret."""
-        return self._check(request, *_credentials(request, form), check, is_user=False)
-
-    def _check(
-        self,
-        request: OAuthRequest,
-        name: str,
-        secret: str,
-        check: Callable[..., T],
-        *,
-        is_user: bool,
-    ) -> T:
-        account = _account(self._get_node().auth, name)
-        if account is not None and account.is_user != is_user:
-            # An empty secret is always rejected, and takes as long to verify as any other incorrect
-            # secret.
-            secret = ""
-        return check(name, secret, address=request.host)
-
     # Browser-facing endpoints.
 
     def _authorize(self, request: OAuthRequest) -> RawResponse:
@@ -306,14 +275,9 @@ class AuthorizationServer:
     def _log_in(self, request: OAuthRequest, form: Mapping[str, str]) -> RawResponse:
         """Render the login page, or redirect back to the client."""
         auth, query = self._get_node().auth, _parameters(request.query)
-        client, redirect = _account(auth, query.get("client_id", "")), query.get("redirect_uri", "")
+        client, redirect = query.get("client_id", ""), query.get("redirect_uri", "")
         # Redirecting before this check would make the endpoint an open redirector.
-        if client is None or client.is_disabled or redirect not in client.redirects:
-            raise _oauth_error(
-                "invalid_request",
-                "the requesting application is not registered with this redirect URL; ask its "
-                "developers to verify client_id and redirect_uri",
-            )
+        allowed = auth.logins.client_scopes(client, redirect)
 
         def redirect_back(**fields: str) -> RawResponse:
             if "state" in query:
@@ -322,9 +286,10 @@ class AuthorizationServer:
             url = f"{redirect}{'&' if '?' in redirect else '?'}{urlencode(fields)}"
             return RawResponse(303, {**PAGE_HEADERS, "Location": quote(url, safe=URL_RESERVED)})
 
-        scopes = query["scope"].split() if "scope" in query else list(client.scopes)
+        scopes = query["scope"].split() if "scope" in query else allowed
         try:
-            _check_login(query, client, scopes)
+            _check_login(query)
+            check_login_scopes(client, scopes, allowed)
         except RejectedError as error:
             return redirect_back(
                 error=error.reason, error_description=sanitize_description(str(error))
@@ -338,28 +303,26 @@ class AuthorizationServer:
             problem, status = "This page has expired, or cookies are disabled.", 403
         elif form:
             try:
-                name, password = form.get("username", ""), form.get("password", "")
-                user = self._check(
-                    request, name, password, auth.accounts.authenticate, is_user=True
+                code = auth.logins.authorize(
+                    client,
+                    form.get("username", ""),
+                    password=form.get("password", ""),
+                    address=request.host,
+                    scopes=scopes,
+                    redirect=redirect,
+                    challenge=query["code_challenge"],
                 )
             except UnauthorizedError:
                 problem, status = "Incorrect name or password.", 403
             except OverloadedError:
                 problem, status = "Too many attempts. Try again in a minute.", 429
             else:
-                code = auth.logins.authorize(
-                    client.name,
-                    user.name,
-                    scopes=scopes,
-                    redirect=redirect,
-                    challenge=query["code_challenge"],
-                )
                 return redirect_back(code=code)
         value = cookie or token_urlsafe()
         scope_items = "".join(f"<li>{escape(scope)}</li>" for scope in scopes)
         content = FORM.format(
             problem=f'<p role="alert">{escape(problem)}</p>' if problem else "",
-            client=escape(client.name),
+            client=escape(client),
             scopes=f", and asks for:</p>\n<ul>{scope_items}</ul>" if scope_items else ".</p>",
             value=escape(value),
             name=escape(form.get("username", "")),
@@ -371,7 +334,7 @@ class AuthorizationServer:
         return _page("Log in", content, status, cookie)
 
 
-def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str]) -> None:
+def _check_login(query: Mapping[str, str]) -> None:
     """Raise `RejectedError` if the client's authorization request is invalid."""
     if query.get("response_type") != "code":
         raise _oauth_error("unsupported_response_type", "response_type must be code")
@@ -380,11 +343,6 @@ def _check_login(query: Mapping[str, str], client: Account, scopes: Iterable[str
         raise _oauth_error(
             "invalid_request",
             "PKCE is required: send code_challenge and code_challenge_method=S256",
-        )
-    missing = sorted(set(scopes) - set(client.scopes))
-    if missing:
-        raise _oauth_error(
-            "invalid_scope", f"the account {client.name!r} does not have the scope {missing[0]}"
         )
 
 
@@ -395,13 +353,6 @@ def _page(title: str, content: str, status: int, cookie: str = "") -> RawRespons
 
 
 # Parsing requests and building responses.
-
-
-def _account(auth: Any, name: str) -> Account | None:
-    try:
-        return auth.accounts._get(name)  # type: ignore[no-any-return]
-    except (ConflictError, ValueError):
-        return None
 
 
 def _form(request: OAuthRequest) -> Mapping[str, str]:

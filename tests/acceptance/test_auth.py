@@ -43,6 +43,8 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 SETTINGS = Settings.local(secret=format_key(b"a" * 32))
 REDIRECT = "https://shop.example/back"
 VERIFIER = "v" * 43
+WEB: dict[str, Any] = {"secret": "", "redirects": [REDIRECT], "login_scopes": ["read", "write"]}
+"""The properties of a public login client."""
 
 
 # Machine N runs the service `sN`.
@@ -166,7 +168,7 @@ def test_every_node_issues_and_verifies_tokens_even_after_the_leader_crashes(
         a, (b, c) = cluster[leader], [cluster[n] for n in range(3) if n != leader]
         secret = await b.auth.accounts.create("billing", scopes=["read", "write"])
         await c.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
-        await c.auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await c.auth.accounts.create("web", **WEB)
 
         # The token has the requested scopes and TTL.
         token = await a.auth.issue("billing", secret, scopes=["write"], ttl=600)
@@ -244,7 +246,8 @@ def test_credentials_invalidated_on_one_node_are_rejected_by_all() -> None:
 
         # When two nodes race to create the same account, exactly one wins.
         found = await reasons(
-            lambda: a.auth.accounts.create("web"), lambda: b.auth.accounts.create("Web")
+            lambda: a.auth.accounts.create("web", **WEB),
+            lambda: b.auth.accounts.create("Web", **WEB),
         )
         assert sorted(found) == ["", "exists"]
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
@@ -532,7 +535,7 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
         await cluster.ready()
         a, _, c = cluster.nodes
         secret = await a.auth.accounts.create("billing", scopes=["write"])
-        await a.auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await a.auth.accounts.create("web", **WEB)
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         await cluster.sleep(7.0)
         login = await log_in(c)
@@ -593,7 +596,7 @@ def test_no_secret_is_stored_sent_or_logged_in_plaintext(monkeypatch: pytest.Mon
         a, b, c = cluster.nodes
         secrets.append(await a.auth.accounts.create("billing", scopes=["read"]))
         await a.auth.accounts.create("ann", secret=secrets[0], scopes=["read"], user=True)
-        await a.auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await a.auth.accounts.create("web", **WEB)
         await a.auth.accounts.create("root", scopes=["microos:admin"])
         for _ in range(2):
             await a.auth.rotate()
@@ -718,7 +721,7 @@ def test_unknown_codes_and_refresh_tokens_cost_few_messages(
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         auth = cluster[0].auth
-        await auth.accounts.create("web", secret="", redirects=[REDIRECT])
+        await auth.accounts.create("web", **WEB)
         revision, barrier = auth._machine.revision, ReplicatedLog.barrier
 
         async def look(log: ReplicatedLog, *, timeout: float) -> None:
@@ -740,7 +743,7 @@ def test_a_password_change_revokes_logins_that_have_just_started() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         a, c = cluster[0], cluster[2]
-        await a.auth.accounts.create("web", secret="", scopes=["read"], redirects=[REDIRECT])
+        await a.auth.accounts.create("web", **WEB)
         await a.auth.accounts.create("ann", secret="correct horse", scopes=["read"], user=True)
         challenge = challenge_of(VERIFIER)
         begin = partial(c.auth.logins.authorize, "web", "ann", scopes=[], redirect=REDIRECT)

@@ -6,6 +6,7 @@ import hmac
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from timeit import Timer
@@ -182,15 +183,15 @@ def test_a_cached_token_is_invalidated_by_revocation_and_by_key_removal() -> Non
 
 def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
     issuer = Issuer()
-    operator = StoredAccount("operator", scopes=("microos:admin:read",))
-    node = SimpleNamespace(
-        auth=SimpleNamespace(
-            accounts=SimpleNamespace(
-                get=lambda name: operator, authenticate=lambda name, secret, address: operator
-            ),
-            verify=issuer.tokens.verify,
-        )
-    )
+    operator = StoredAccount("operator", scopes=("microos:token:read",))
+
+    def inspect(token: str) -> object:
+        with suppress(UnauthorizedError):
+            return issuer.tokens.inspect(token)
+        return None
+
+    accounts = SimpleNamespace(authenticate=lambda name, secret, **options: operator)
+    node = SimpleNamespace(auth=SimpleNamespace(accounts=accounts, introspect=inspect))
     _, introspect = AuthorizationServer(lambda: node).paths["/oauth/introspect"]
 
     def introspection_of(token: str) -> dict[str, Any]:

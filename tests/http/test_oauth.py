@@ -106,11 +106,13 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             create, scopes = node.auth.accounts.create, ["orders:read", "orders:write"]
             create("ann", secret=PASSWORD, scopes=["orders:read", "microos:admin"], user=True)
-            create("page", secret="", scopes=["orders:read"], redirects=[PAGE])
+            create("page", secret="", login_scopes=["orders:read"], redirects=[PAGE])
             create("console", secret="", scopes=["microos:admin"])
             secrets = {
                 "billing": create("billing", scopes=scopes),
-                "shop": create("shop", scopes=scopes, redirects=[SHOP]),
+                "shop": create(
+                    "shop", scopes=["orders:read"], login_scopes=scopes, redirects=[SHOP]
+                ),
                 "operator": create(
                     "operator", scopes=["microos:admin:read", "microos:event:write"]
                 ),

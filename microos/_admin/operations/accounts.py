@@ -36,6 +36,7 @@ AccountName = Annotated[
 ]
 Strings = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 Scopes = Annotated[Strings, CliSyntax("--scope", "SCOPE")]
+LoginScopes = Annotated[Strings, CliSyntax("--login-scope", "SCOPE")]
 Redirects = Annotated[Strings, CliSyntax("--redirect", "URL")]
 Metadata = Annotated[Mapping[str, str], CliSyntax("--meta")]
 Secret = Annotated[str, Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
@@ -48,6 +49,7 @@ class AccountSummary(Struct):
     scopes: tuple[str, ...]
     disabled: bool
     redirects: tuple[str, ...]
+    login_scopes: tuple[str, ...]
     metadata: Mapping[str, str]
 
 
@@ -78,7 +80,7 @@ class TokenClaims(Struct):
 @operation(
     "account.list",
     scope="microos:account:read",
-    show=table("name kind scopes disabled redirects metadata"),
+    show=table("name kind scopes disabled redirects login_scopes metadata"),
 )
 async def list_accounts(node: Node) -> list[AccountSummary]:
     """List all accounts."""
@@ -106,6 +108,7 @@ async def create(
     scopes: Scopes = (),
     user: bool = False,
     redirects: Redirects = (),
+    login_scopes: LoginScopes = (),
     metadata: Metadata = {},
     timeout: float,
 ) -> AccountSecret:
@@ -117,6 +120,7 @@ async def create(
         scopes: A scope that the account's tokens may carry; `microos:admin` grants all commands.
         user: Create a user account with password login.
         redirects: An allowed OAuth redirect URI for logins through this application.
+        login_scopes: A scope that this application may request for its users, without holding it.
         metadata: Metadata to include in the account's tokens.
 
     Examples:
@@ -129,6 +133,7 @@ async def create(
         scopes=scopes,
         user=user,
         redirects=redirects,
+        login_scopes=login_scopes,
         metadata=metadata,
         timeout=timeout,
     )
@@ -143,6 +148,7 @@ async def update(
     secret: Annotated[Secret, HIDDEN] | None = None,
     scopes: Scopes | None = None,
     redirects: Redirects | None = None,
+    login_scopes: LoginScopes | None = None,
     metadata: Metadata | None = None,
     timeout: float,
 ) -> AccountChanged:
@@ -153,6 +159,7 @@ async def update(
     Args:
         scopes: Replace the account's scopes. An empty string removes them all.
         redirects: Replace the allowed OAuth redirect URIs.
+        login_scopes: Replace the scopes that this application may request for its users.
         metadata: Replace the metadata included in the account's tokens.
 
     Examples:
@@ -161,7 +168,13 @@ async def update(
     """
     scopes = scopes and tuple(filter(None, scopes))
     await node.auth.accounts.update(
-        name, secret=secret, scopes=scopes, redirects=redirects, metadata=metadata, timeout=timeout
+        name,
+        secret=secret,
+        scopes=scopes,
+        redirects=redirects,
+        login_scopes=login_scopes and tuple(filter(None, login_scopes)),
+        metadata=metadata,
+        timeout=timeout,
     )
     return AccountChanged(name)
 

@@ -262,7 +262,7 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     node, page = console.node, console.page
     node.auth.accounts.create("ann", secret="correct horse", scopes=["microos:admin"], user=True)
     node.auth.accounts.create(
-        "console", secret="", scopes=["microos:admin"], redirects=[console.url]
+        "console", secret="", login_scopes=["microos:admin"], redirects=[console.url]
     )
     node.config.set("quota", {"per_minute": 600})
     node.config.value("quota", dict[str, int])  # This application declares the type.

@@ -81,7 +81,9 @@ class AuthUsers:
 
     async def _create(self, name: str) -> None:
         with suppress(ConflictError):
-            await self._auth.accounts.create("web", secret="", redirects=[REDIRECT])
+            await self._auth.accounts.create(
+                "web", secret="", redirects=[REDIRECT], login_scopes=["read"]
+            )
         await self._auth.accounts.create(name, secret="", scopes=["read"])
         self._checker.created(name)
 
