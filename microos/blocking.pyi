@@ -261,6 +261,7 @@ class ClusterCredentials:
         services: Collection[str] = ...,
         ttl: float = ...,
         uses: int = ...,
+        client: bool = ...,
         timeout: float = ...,
     ) -> str: ...
     def revoke_member(self, node: str, *, timeout: float = ...) -> None: ...
