@@ -85,6 +85,7 @@ class Accounts(Handle):
     def __init__(self, kernel: Kernel, driver: AuthDriver) -> None:
         self._driver = driver
         self._access = kernel.access
+        self._is_untrusted = kernel.local.is_untrusted
         self._log = driver.log
         self._machine = driver.log.machine
         self._authenticate = RelayedOperation(
@@ -110,6 +111,11 @@ class Accounts(Handle):
         """
         self._driver.require_readable("account.list", ACCOUNT_READ)
         return without_secret(self._stored(name))
+
+    @any_thread
+    def _get(self, name: str) -> Account:
+        """Like `get`, for operations that have a scope of their own, such as `policy.explain`."""
+        return self.get(name) if self._is_untrusted else without_secret(self._stored(name))
 
     def _stored(self, name: str) -> StoredAccount:
         account = self._machine.accounts.get(require_name(name))

@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-import msgspec
 import trio
 
 from microos._base.handle import Handle
 from microos._cluster.kernel import Kernel
-from microos._security.access import Actor, Identity, on_behalf_of
+from microos._security.access import Actor, on_behalf_of
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog

@@ -39,7 +39,6 @@ from microos._security.access import (
     EnforcementMode,
     Rule,
     actor,
-    command_scope,
 )
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.auth._messages import (
@@ -475,10 +474,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
     def view(self, access: Authorizer) -> _AuthState:
         who = actor.get()
         identity = None if who is None else who.identity
-        scopes = frozenset() if identity is None else identity.scopes
-        if command_scope(ACCOUNT_READ, scopes) in scopes:
+        if access.has_scope("account.list", ACCOUNT_READ):
             accounts = [*self.accounts.values()]
-        else:
+        else:  # Its own account tells the client when to renew its token for a new scope.
             own = None if identity is None else self.accounts.get(identity.name)
             accounts = [] if own is None else [own]
         replace = msgspec.structs.replace
@@ -491,7 +489,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             keys=tuple(replace(key, encrypted_key=b"") for key in self.trusted_keys().values()),
             rules=tuple(self.rules.values()),
         )
-        if command_scope(ADMIN_READ, scopes) not in scopes:
+        if not access.has_scope("audit", ADMIN_READ):
             return state
         return replace(
             state,

@@ -16,7 +16,7 @@ from microos.errors import RejectedError, UnauthorizedError
 from microos.gossip.diagnostics import MemberSuspected
 from microos.settings import AuthSettings, Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, has_three_voters, join
-from tests.acceptance.test_auth import REDIRECT, is_valid, log_in
+from tests.acceptance.test_auth import WEB, is_valid, log_in
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -48,7 +48,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
         await has_three_voters(cluster)
         a = cluster[0]
         secret = await a.auth.accounts.create("billing", scopes=[ADMIN])
-        await a.auth.accounts.create("web", redirects=[REDIRECT])
+        await a.auth.accounts.create("web", **WEB)
         await a.auth.accounts.create("ann", user=True, scopes=["read"])
         await a.config.set("db.password", "hidden", secret=True)
         await join(cluster, 3)

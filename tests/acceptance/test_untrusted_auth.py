@@ -85,7 +85,7 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         await start(cluster)
         member, client = cluster[0], cluster[3]
         auth, logins = client.auth, client.auth.logins
-        assert auth.accounts.get("web").has_secret  # The view already reflects its token.
+        assert [*auth._machine.accounts] == ["web"]  # The view already reflects its token.
         secret = await member.auth.accounts.create(
             "shop", redirects=[REDIRECT], login_scopes=["read"]
         )
