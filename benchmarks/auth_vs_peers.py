@@ -8,11 +8,13 @@
 | `auth.decision.new` | the same with a cold cache | casbin | ≤ 0.1 |
 | `auth.verify` | verifying a token for the first time | plain joserfc | ≤ 1.3 |
 | `auth.verify.cached` | verifying a cached token | plain joserfc | ≤ 0.01 |
-| `rpc.token.64` | 64 concurrent calls with a scope and a token | calls without | ≤ 1.05 |
+| `rpc.token.sequential` | calls with a token and an enforced policy | calls without | ≤ 1.05 |
+| `rpc.token.64` | the same with 64 concurrent calls | calls without | ≤ 1.05 |
 
 The two sides take turns in a single thread, and `ratio` is our time divided by the peer's. Requests
-come from 50 accounts and 10 services, and are skewed toward a few endpoints. For `rpc.token.64`,
-both nodes run in this process and their combined CPU time is measured.
+come from 50 accounts and 10 services, and are skewed toward a few endpoints. For `rpc.token`, an
+asyncio client with a service account calls an asyncio service over TLS. Both run in this process,
+and their combined CPU time is measured.
 
 Requires casbin (`pip install --group bench`).
 """
@@ -20,6 +22,7 @@ Requires casbin (`pip install --group bench`).
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import platform
 import random
@@ -27,19 +30,22 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
 from importlib.metadata import version
 from itertools import cycle
 from pathlib import Path
 from timeit import Timer
+from typing import Any
 
 import casbin  # type: ignore[import-not-found, import-untyped, unused-ignore]
 import joserfc.jwk
 import joserfc.jwt
-import trio
 
 import microos
-from microos._security.access import CompiledPolicy, Identity, Rule, acting_as
+import microos.aio
+from microos._security.access import CompiledPolicy, Rule
 from microos._security.keyring import Keyring, format_key
 from microos.auth._machine import AuthMachine
 from microos.auth._messages import StoredAccount
@@ -176,51 +182,58 @@ def tokens() -> list[str]:
 
 # Calls.
 
-bench = microos.Service("bench")
 CALLS = 640
-CALL_ROUNDS = 80
+CALL_ROUNDS = 150
 """Many short rounds even out the machine's fluctuating background load."""
 IN_FLIGHT = 64
 
 
-@bench.rpc
-async def echo(data: bytes) -> bytes:
-    return data
+async def open_caller(stack: AsyncExitStack, *, is_protected: bool) -> Callable[[], Awaitable[Any]]:
+    """Start a cluster with an echo service, and return a function that calls it from a client."""
+    bench = microos.Service("bench")
+
+    @bench.rpc(scope="read" if is_protected else None)
+    async def echo(data: bytes) -> bytes:
+        return data
+
+    settings = microos.Settings.local(secret=format_key(KEY), cluster=f"bench-{is_protected}")
+    callee = await stack.enter_async_context(microos.aio.open(bench, settings=settings))
+    await callee.wait_ready()
+    settings = settings.replace(client=True)
+    if is_protected:
+        await callee.auth.accounts.create("root", scopes=["microos:admin"])
+        secret = await callee.auth.accounts.create("web", scopes=["read"])
+        for number in range(100):
+            await callee.auth.policy.allow(f"service{number}.*", scope=f"scope{number}")
+        await callee.auth.policy.allow("bench.*", scope="read", source="web")
+        await callee.auth.policy.set_mode("enforce")
+        settings = settings.replace(auth={"client_id": "web", "client_secret": secret})
+    caller = await stack.enter_async_context(
+        microos.aio.open(microos.Service("web"), settings=settings, seeds=[callee.address])
+    )
+    await caller.wait_ready()
+    return partial(caller.call, echo, bytes(100))
 
 
-@bench.rpc(scope="read")
-async def protected(data: bytes) -> bytes:
-    return data
+async def calls() -> list[str]:
+    """Measure calls with and without access control, and return the table rows."""
 
+    async def repeat(call: Callable[[], Awaitable[Any]], count: int) -> None:
+        for _ in range(count):
+            await call()
 
-async def calls() -> str:
-    """Measure authenticated calls and return the table row."""
-    settings = microos.Settings.local(secret=format_key(KEY))
-    times: dict[bool, list[float]] = {True: [], False: []}
-
-    async def call(node: microos.Node, identity: Identity | None) -> None:
-        endpoint = echo if identity is None else protected
-        with acting_as(identity):
-            for _ in range(CALLS // IN_FLIGHT):
-                await node.call(endpoint, bytes(64))
-
-    async with (
-        microos.open(bench, settings=settings) as callee,
-        microos.open(settings=settings, seeds=[callee.address]) as caller,
-    ):
-        await caller.wait_ready()
-        secret = await caller.auth.accounts.create("ann", scopes=["read"])
-        token = await caller.auth.issue("ann", secret)
-        identity = await caller.auth.verify(token.access_token)
-        for number in range(2 * CALL_ROUNDS + 2):
-            has_token = number % 2 == 1
-            started = time.process_time()
-            async with trio.open_nursery() as nursery:
-                for _ in range(IN_FLIGHT):
-                    nursery.start_soon(call, caller, identity if has_token else None)
-            if number >= 2:
-                times[has_token].append((time.process_time() - started) / CALLS * 1e6)
-    return row("rpc.token.64", times[True], times[False], 1.05)
+    rows = []
+    async with AsyncExitStack() as stack:
+        sides = [await open_caller(stack, is_protected=each) for each in (True, False)]
+        for name, tasks, count in (("sequential", 1, CALLS // 4), ("64", IN_FLIGHT, CALLS)):
+            times: tuple[list[float], list[float]] = [], []
+            for _ in range(CALL_ROUNDS):
+                for found, call in zip(times, sides, strict=True):
+                    started = time.process_time()
+                    await asyncio.gather(*(repeat(call, count // tasks) for _ in range(tasks)))
+                    found.append((time.process_time() - started) / count * 1e6)
+            rows.append(row(f"rpc.token.{name}", *times, 1.05))
+    return rows
 
 
 def main() -> int:
@@ -233,7 +246,7 @@ def main() -> int:
         f"casbin {version('casbin')}, joserfc {version('joserfc')}, seed {SEED}"
     )
     head = f"{'claim':<20} {'ours':>11} {'peer':>11} {'ratio':>8} {'goal':>6}"
-    text = "\n".join([about, "", head, *decisions(), *tokens(), trio.run(calls), ""])
+    text = "\n".join([about, "", head, *decisions(), *tokens(), *asyncio.run(calls()), ""])
     print(text)
     if options.save:
         RESULT.write_text(text, encoding="utf-8")

@@ -547,6 +547,11 @@ class Authorizer:
         """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
+        self.admitted: dict[tuple[str, str, str], Identity] = {}
+        """Recent calls that the current policy allows, by endpoint, source and token.
+
+        An entry is valid only while `known` returns the same object for the token.
+        """
         self.stream_checks: dict[Callable[[], None], None] = {}
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
         self.renewed: Callable[[str, float], Coroutine[Any, Any, str]] = _not_renewed
@@ -566,6 +571,7 @@ class Authorizer:
             self._rules, self.policy = rules, CompiledPolicy(rules)
         self.mode = mode
         self.guards_data = mode != "off" and any("/" in rule.resource for rule in rules)
+        self.admitted = {}  # Not cleared, because another thread may be about to add an entry.
         for callback in (*self.on_change, *tuple(self.stream_checks)):
             callback()
 
@@ -744,7 +750,14 @@ class Authorizer:
         identity, token_error = self.known(token), ""
         if identity is None and token:
             identity, token_error = await in_node(self.identify(token))
-        self.check(endpoint, source, identity, scope=scope, public=public, token_error=token_error)
+        admitted, is_known = self.admitted, self.is_known
+        is_allowed = self.check(
+            endpoint, source, identity, scope=scope, public=public, token_error=token_error
+        )
+        if is_allowed and is_known and identity is not None:
+            if len(admitted) >= limits.DECISIONS_MAX:
+                admitted.clear()
+            admitted[endpoint, source, token] = identity
         return identity
 
     def check(
@@ -756,8 +769,10 @@ class Authorizer:
         scope: str | None = None,
         public: bool = False,
         token_error: str = "",
-    ) -> None:
+    ) -> bool:
         """Raise `UnauthorizedError` unless `identity` may access `resource`.
+
+        Return False if a rule denies the request but the policy isn't enforced.
 
         Args:
             scope, public: As declared by the endpoint.
@@ -769,7 +784,7 @@ class Authorizer:
                 resource, source, identity, f"the scope {scope!r} is required", token_error, scope
             )
         if self.mode == "off":
-            return
+            return True
         held = frozenset() if identity is None else identity.held
         decision = self.policy.decide(
             resource, source, scopes, held=held, scope=scope, public=public
@@ -779,6 +794,7 @@ class Authorizer:
             self._deny(
                 resource, source, identity, decision.reason, token_error, is_enforced=is_enforced
             )
+        return decision.allowed
 
     def _deny(
         self,
@@ -833,11 +849,12 @@ class Authorizer:
 
     def token_for(self, service: str) -> str:
         """Return the token to send with a call to `service`, or an empty string."""
-        identity = current_identity()
+        user = _acting.get()
+        identity = None if user is None else user._identity
         if identity is None:
             # Admin operations, and background tasks that outlive a user request, must not inherit
             # the service account's privileges.
-            identity = self.own if actor.get() is None and not has_user() else None
+            identity = self.own if user is None and actor.get() is None else None
         elif identity.audience and service not in identity.audience:
             # Users control their token's audience, so falling back to the service's token here
             # would allow privilege escalation.

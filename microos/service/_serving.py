@@ -356,12 +356,17 @@ def _bind(
 
     async def respond(incoming: IncomingCall) -> bytes | HandlerResponse:
         identity = None
-        is_checked = needs_scope or access.mode != "off" or not access.is_known
-        if (incoming.token or is_checked) and not incoming.is_own:
+        if token := incoming.token:
+            # Fast path: the same caller was admitted before, and its token is still valid.
+            identity = access.admitted.get((name, incoming.source, token))
+            is_checked = identity is None or access.known(token) is not identity
+        else:
+            is_checked = needs_scope or access.mode != "off" or not access.is_known
+        if is_checked and not incoming.is_own:
             identity = await access.admit(
                 name,
                 incoming.source,
-                incoming.token,
+                token,
                 scope=endpoint.scope,
                 public=endpoint.public,
                 in_node=clock.in_node,
