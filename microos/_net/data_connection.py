@@ -43,6 +43,7 @@ from microos._net.handshake import (
 )
 from microos._net.link import LINGER
 from microos._net.network import Network
+from microos._net.tls_stream import TlsSessionFactory
 from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
@@ -200,6 +201,8 @@ class LinkTable(Protocol):
     label: int
     clock: Clock
     network: Network
+    tls_factory: TlsSessionFactory | None
+    is_registered: Callable[[bytes], bool] | None
     counters: Counter[str]
 
     @property
@@ -208,7 +211,6 @@ class LinkTable(Protocol):
     def address_of(self) -> Callable[[NodeId], Address | None]: ...
     def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
-    async def secure(self, connection: HandshakeConnection) -> None: ...
 
 
 class DataConnections:
@@ -243,7 +245,9 @@ class DataConnections:
         try:
             with self._clock.timeout_at(self._clock.now() + DIAL_TIMEOUT):
                 connection = HandshakeConnection(await links.network.dial(address))
-                await links.secure(connection)
+                await connection.secure_outbound(
+                    links.tls_factory, self._clock, links.is_registered
+                )
                 hello = await exchange_hellos(connection, links.label, links.me())
                 if (
                     isinstance(hello, Hello)

@@ -35,6 +35,7 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -46,8 +47,9 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.network import ByteStream
-from microos._net.tls_stream import TlsSession, start_tls
+from microos._net.tls_stream import TlsSession, TlsSessionFactory, start_tls
 from microos._net.wire import Channel, FrameReader
+from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
@@ -231,6 +233,21 @@ class HandshakeConnection:
         self.stream = tls_stream
         self.certified_node, self.certified_service = tls_stream.node_id, tls_stream.service
         self.certified_key = tls_stream.key
+
+    async def secure_outbound(
+        self,
+        factory: TlsSessionFactory | None,
+        clock: Clock,
+        is_registered: Callable[[bytes], bool] | None,
+    ) -> None:
+        """Start TLS as the dialer, and check the peer's key so that no stranger gets our `Hello`.
+
+        The arguments are those of `LinkManager`, and the exceptions those of `start_tls`.
+        """
+        if factory is not None:
+            await self.start_tls(factory.dial(), clock)
+        if is_registered is not None and not is_registered(self.certified_key):
+            raise DecryptionError("the peer's key isn't registered", reason="unauthenticated")
 
     async def message(self) -> LinkMessage:
         """Return the next link message.

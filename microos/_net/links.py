@@ -507,7 +507,7 @@ class LinkManager:
         self._open[connection] = None
         is_kept = False
         try:
-            await self.secure(connection)
+            await connection.secure_outbound(self.tls_factory, self.clock, self.is_registered)
             response = await exchange_hellos(connection, self.label, self.me())
             # There must be no trio checkpoint after this point. Otherwise, another task could add a
             # link between our check for an existing link and the call to `_link`.
@@ -540,17 +540,6 @@ class LinkManager:
         finally:
             if not is_kept:
                 self._drop(connection)
-
-    async def secure(self, connection: HandshakeConnection) -> None:
-        """Start TLS on an outbound connection, so that our `Hello` never reaches a stranger.
-
-        Raises:
-            DecryptionError: If the peer doesn't belong to this cluster.
-        """
-        if self.tls_factory is not None:
-            await connection.start_tls(self.tls_factory.dial(), self.clock)
-        if self.is_registered is not None and not self.is_registered(connection.certified_key):
-            raise DecryptionError("the peer's key isn't registered", reason="unauthenticated")
 
     def _decide(
         self, connection: HandshakeConnection, hello: Hello, node_id: NodeId | None

@@ -7,20 +7,22 @@ exception halts the node, because stopping a replica is safer than letting it di
 """
 
 from abc import ABC, abstractmethod
-from typing import Generic, Protocol, TypeVar, get_args
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar, get_args
 
 import msgspec
 
 from microos._base.codec import Decoder, encode
 from microos._base.exceptions import error_from_name, public_error_name
 from microos._base.types import NodeId, SessionId
-from microos._security.access import Authorizer
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
 
 C = TypeVar("C")
 R = TypeVar("R")
 S = TypeVar("S")
+
+Authorizer: TypeAlias = Any
+"""The `Authorizer` of `_security/access.py`, which a protocol core can't import."""
 
 
 class CommandRejected(msgspec.Struct, frozen=True, array_like=True, tag=0):

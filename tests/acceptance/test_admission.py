@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.hashing import label_hash
-from microos._base.types import Address, Incarnation, NodeId, parse_address
+from microos._base.types import Address, BootId, Incarnation, NodeId, parse_address
 from microos._cluster.admission import admission, credentials
 from microos._cluster.admission.credentials import obtain_credentials
 from microos._cluster.consensus import observer as client
@@ -24,17 +24,15 @@ from microos._cluster.local_node import open_local_node
 from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
 from microos._net.certificates import CONTROL
 from microos._net.handshake import CHUNK, Bye, HandshakeConnection, link_frame
-from microos._net.tls import TlsContext
 from microos._net.wire import FLAG_CONTROL, pack_preface
 from microos._security.join_token import parse_token
-from microos._security.keyring import Keyring, format_key
+from microos._security.keyring import format_key
 from microos._storage.disk import Disk
 from microos._storage.memory import MemoryDisk
 from microos.config._secrets import FIELD
 from microos.errors import (
     MicroosError,
     RejectedError,
-    RemoteProtocolError,
     StorageError,
     UnauthorizedError,
     UnavailableError,
@@ -658,46 +656,29 @@ def test_a_replayed_join_admits_no_machine(monkeypatch: pytest.MonkeyPatch) -> N
     assert recorded
 
 
-def test_a_certificate_is_invalidated_with_its_signing_key() -> None:
+def test_an_unregistered_key_gets_no_hello_and_cannot_pose_as_a_duplicate() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await bootstrap_cluster(cluster)
-        await join(cluster, 1)
-        members = cluster[0]._kernel.admission
-        assert members is not None
-        old = members.keys.traffic.first
-        await cluster[1].auth.cluster.rotate_keys()
-        await cluster.sleep(2.0)
-
-        both = Keyring((old, members.keys.traffic.first), "shop")
-        connection = await dial_as(cluster, cluster[0].id, 0, traffic=both)
-
-        with pytest.raises((RemoteProtocolError, trio.BrokenResourceError)):
+        await form_cluster(cluster, 1)
+        for victim in cluster.nodes:
+            connection = await dial_as(cluster, victim.id, 0, private=b"s" * 32)
+            hello = replace(victim._kernel.transport._hello(), boot=BootId(1), age=1e9)
+            await connection.stream.send_all(link_frame(hello))
             await connection.first_bytes()
-        connection = await dial_as(cluster, cluster[0].id, 0)
-        await connection.stream.send_all(link_frame(cluster[0]._kernel.transport._hello()))
-        assert await connection.first_bytes()
+            assert await connection.message() == Bye("identity")
+        await cluster.sleep(1.0)
+        assert states(cluster, 0) == {"n0": "ALIVE", "n1": "ALIVE"}
 
     run_cluster(scenario, 2, seed=11, first=0, settings=SETTINGS)
 
 
 async def dial_as(
-    cluster: Cluster, node: str, attacker: int, flags: int = 0, *, traffic: Keyring | None = None
+    cluster: Cluster, node: str, attacker: int, flags: int = 0, *, private: bytes = b""
 ) -> HandshakeConnection:
-    """Connect to n1 under the given node ID, using a member's keys.
-
-    Args:
-        traffic: Traffic keys to use instead of the member's. The first signs the certificate.
-    """
-    members = cluster[attacker]._kernel.admission
-    assert members is not None
-    tls = TlsContext(
-        traffic or members.keys.traffic,
-        label="shop",
-        name="",
-        node=node,
-        entropy=lambda size: b"e" * size,
-        private=members.keys.credentials.private,
-    )
+    """Connect to n1 under the given node ID, using a member's private key unless one is given."""
+    local = cluster[attacker]._kernel.local
+    assert local.credentials is not None
+    private = private or local.credentials.private
+    tls = credentials.admission_tls(local.runtime, "shop", NodeId(node), private)
     stream = await cluster.outside_host().dial(parse_address(cluster[1].address))
     connection = HandshakeConnection(stream)
     await connection.start_tls(tls.dial(), SystemClock())

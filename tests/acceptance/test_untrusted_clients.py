@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -110,7 +111,7 @@ def test_a_client_leaves_dies_and_returns_with_its_machines_credential() -> None
     run(scenario)
 
 
-def test_a_client_outlives_a_lost_quorum_and_every_member_that_it_first_knew() -> None:
+def test_a_client_outlives_a_lost_quorum_and_the_member_that_admitted_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
         await join_client(cluster, 3, "thumbnails")
@@ -118,7 +119,9 @@ def test_a_client_outlives_a_lost_quorum_and_every_member_that_it_first_knew() -
             token = await cluster[0].auth.cluster.create_join_token()
             cluster.start(number, seeds=(), bootstrap="seeds", join_token=token)
         await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
-        cluster.crash(0), cluster.crash(1)
+        await cluster.sleep(1.0)
+        cluster.crash(0)
+        cluster.crash(1)
         await cluster.sleep(3 * PRESENCE_TTL)
         assert await cluster[2].call(WHERE) == "n3"
 
@@ -166,14 +169,13 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
         closed = internal - {*member.calls.untrusted_handlers, ENDPOINT, INTERNAL_ENDPOINT}
         assert SUBMIT in closed
         for endpoint in sorted(closed):
-            with pytest.raises(UnauthorizedError, match="only members may call"):
+            with pytest.raises(UnauthorizedError, match="can only be called by members"):
                 await request(endpoint, b"")
 
         for channel in (Channel.GOSSIP, Channel.RAFT, Channel.SNAPSHOT, Channel.BOOTSTRAP):
             before = member.runtime.counters["admission.members_only"]
-            await cluster.wait_until(
-                lambda: client.transport.links.send(member.node_id, channel, b"\x90"), 10.0
-            )
+            send = partial(client.transport.links.send, member.node_id, channel, b"\x90")
+            await cluster.wait_until(send, 10.0)
             await cluster.sleep(0.5)
             assert member.runtime.counters["admission.members_only"] == before + 1
 

@@ -570,7 +570,11 @@ class CallDriver:
             self._reject(peer, call, "is internal to microos and cannot be called directly")
             return
         if peer.is_untrusted and call.endpoint not in _STREAM_ENDPOINTS:
-            self._arrived_untrusted(peer, call)
+            handler = self.untrusted_handlers.get(call.endpoint)
+            if handler is not None:
+                self.handlers.accept(peer, call, handler)
+            else:
+                self._reject(peer, call, "can only be called by members")
             return
         inline = self._inline.get(call.endpoint)
         if inline is not None:
@@ -596,13 +600,6 @@ class CallDriver:
             peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
         else:
             self.handlers.accept(peer, call, handler)
-
-    def _arrived_untrusted(self, peer: CallPeer, call: CallArrived) -> None:
-        handler = self.untrusted_handlers.get(call.endpoint)
-        if handler is not None:
-            self.handlers.accept(peer, call, handler)
-        else:
-            self._reject(peer, call, "can only be called by members")
 
     def _reject(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
         name, tables = call.endpoint, (self._handlers, self._inline, self.untrusted_handlers)

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
+from dataclasses import dataclass
 from math import inf
 
 import trio
@@ -58,6 +59,7 @@ from microos._cluster.consensus.feed import (
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
 from microos._cluster.statistics import QueueStatistics, RaftStatus
+from microos._security.access import Authorizer
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -98,6 +100,23 @@ full snapshot.
 """
 
 
+@dataclass
+class ViewTokens:
+    """The tokens that determine an untrusted client's views. On other nodes, all are empty."""
+
+    _access: Authorizer
+    _is_untrusted: bool
+    requested: str = ""
+    """The token with which the current stream was opened."""
+    loaded: str = ""
+    """The token for which the current views were computed."""
+
+    @property
+    def current(self) -> str:
+        own = self._access.own
+        return own.token if own is not None and self._is_untrusted else ""
+
+
 class ClientGroup:
     """The Raft group, as seen from a client or observer, with the same interface as `MemberGroup`.
 
@@ -125,10 +144,10 @@ class ClientGroup:
         self._chooser = MemberChooser(
             self._clock, parts.local.runtime.random("client"), FAILED_MEMBER_BACKOFF
         )
-        self._local = parts.local
+        self._parts = parts
         self._calls = parts.transport.calls
         self._members = parts.members
-        self._registry = registry = parts.machines
+        registry = parts.machines
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
@@ -166,10 +185,7 @@ class ClientGroup:
         self._applied_moved = trio.lowlevel.ParkingLot()
         self._members_changed = trio.Event()
         self._in_flight = 0
-        self._access = parts.access_control.policy
-        self._view_token = ""
-        """The token for which an untrusted client's current views were computed."""
-        self._stream_token = ""
+        self._tokens = ViewTokens(parts.access_control.policy, parts.local.is_untrusted)
         self.sessions = sessions or SessionManager(parts, self, self.machines)
         self.sessions.move(self, self.machines)
 
@@ -226,12 +242,7 @@ class ClientGroup:
         """Whether this observer has been added to the group, and should now create a log."""
         members = self.machines.configuration.members()
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
-        return may_begin and not self._needs_snapshot and self._local.node_id in members
-
-    @property
-    def _own_token(self) -> str:
-        own = self._access.own
-        return own.token if own is not None and self._local.is_untrusted else ""
+        return may_begin and not self._needs_snapshot and self._parts.local.node_id in members
 
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
@@ -248,7 +259,7 @@ class ClientGroup:
             FEED,
             FeedResponse,
             scheduler=self._calls.scheduler,
-            idle=self._local.settings.rpc.idle,
+            idle=self._parts.local.settings.rpc.idle,
             at_caller=True,
         )
 
@@ -260,7 +271,7 @@ class ClientGroup:
             )
         )
 
-        token = self._stream_token = self._own_token
+        token = self._tokens.requested = self._tokens.current
 
         async def call() -> None:
             error: MicroosError | None = None
@@ -342,13 +353,15 @@ class ClientGroup:
                     if message.is_last and message.mark is not None:
                         if not self._is_added or message.mark.index < self.machines.applied:
                             raise RemoteProtocolError("received an unexpected full snapshot")
-                        CompositeMachine(1, self._registry.all).check_snapshot(message.mark, chunks)
+                        CompositeMachine(1, self._parts.machines.all).check_snapshot(
+                            message.mark, chunks
+                        )
                         self._full_snapshot = message, chunks
                         return
                     if message.is_last:
                         before = self._cluster, self.machines.epoch
                         if (
-                            not (self._needs_snapshot or self._local.is_untrusted)
+                            not (self._needs_snapshot or self._parts.local.is_untrusted)
                             and before == (message.cluster, message.epoch)
                             and message.index <= self.machines.applied
                         ):
@@ -356,8 +369,8 @@ class ClientGroup:
                             continue
                         self.machines.epoch = message.epoch
                         self._needs_snapshot = True
-                        if self._local.is_untrusted:
-                            events, self._view_token = self.machines.load_views(chunks), token
+                        if self._parts.local.is_untrusted:
+                            events, self._tokens.loaded = self.machines.load_views(chunks), token
                         else:
                             self.machines.restore(chunks)
                             events = self.machines.restored()
@@ -369,10 +382,10 @@ class ClientGroup:
                         if before[0] and before != (message.cluster, message.epoch):
                             self.sessions.end()
                         if before[0] not in (b"", message.cluster):
-                            self._registry.cluster_replaced()
+                            self._parts.machines.cluster_replaced()
                         self._has_state.set()
                         for machine, event in events:
-                            self._registry.dispatch(machine, event)
+                            self._parts.machines.dispatch(machine, event)
                 case FeedEntries():
                     if self._needs_snapshot:
                         raise RemoteProtocolError("expected a snapshot, got entries")
@@ -395,7 +408,7 @@ class ClientGroup:
                 self._check_cluster_version()
                 self.machines.check_next(entry)
                 for machine, event in self.machines.apply(entry).events:
-                    self._registry.dispatch(machine, event)
+                    self._parts.machines.dispatch(machine, event)
 
     def _check_cluster_version(self) -> None:
         if self._begin_log is not None and self.machines.cluster_version > CLUSTER_VERSION:
@@ -422,7 +435,7 @@ class ClientGroup:
 
     @property
     def election_timeout(self) -> float:
-        return self._local.settings.raft.election_timeout_max
+        return self._parts.local.settings.raft.election_timeout_max
 
     def leads(self, term: Term | None = None) -> bool:
         return False
@@ -522,11 +535,11 @@ class ClientGroup:
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
         """Wait until an entry is visible to local reads. Return False if the deadline expires."""
         following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
-        while self.machines.applied < index or self._view_token != self._own_token:
+        while self.machines.applied < index or self._tokens.loaded != self._tokens.current:
             if self._has_ended:
                 return False
-            if self._stream_token != self._own_token and self.source is not None:
-                self._next_member, self._stream_token = self.source, self._own_token
+            if self._tokens.requested != self._tokens.current and self.source is not None:
+                self._next_member, self._tokens.requested = self.source, self._tokens.current
                 self._following.cancel()  # Restart the stream with the new token.
             with self._clock.timeout_at(min(deadline, give_up_at)) as scope:
                 await self._applied_moved.park()
@@ -549,7 +562,7 @@ class ClientGroup:
 
     def status(self) -> RaftStatus:
         applied = self.machines.applied
-        role = "client" if self._local.settings.client else "observer"
+        role = "client" if self._parts.local.settings.client else "observer"
         return RaftStatus(role, 0, applied, applied, applied)
 
     def queues(self) -> Iterator[QueueStatistics]:
