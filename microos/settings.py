@@ -704,7 +704,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
     mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
-    ignore `bootstrap`, `data_dir` and the `bind` port.
+    ignore `bootstrap` and the `bind` port. A client with a `join_token` is untrusted, and keeps the
+    credential that its workers share in `data_dir`; other clients ignore `data_dir`.
     """
 
     data_dir: Path | None = None

@@ -6,7 +6,9 @@ from contextlib import suppress
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
+from microos._base.types import registered_id
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import MemberState
 from microos.settings import Settings
@@ -15,7 +17,9 @@ from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-MACHINES = 6
+MACHINES = 7
+CLIENTS = (2, 5)
+"""These machines join as untrusted clients."""
 SECONDS = 30.0
 STEPS = ("join", "join", "revoke", "rotate", "rotate", "crash", "crash", "cut")
 SETTINGS = Settings.local(
@@ -68,6 +72,9 @@ class Simulation:
             case "join" if len(self.present) < MACHINES:
                 token = await auth.cluster.create_join_token(timeout=2.0)
                 number = len(self.present)
+                if number in CLIENTS:
+                    ring = replace(SETTINGS.ring, participate=False)
+                    cluster.machines[number].changes |= {"client": True, "ring": ring}
                 self.present.add(number)
                 cluster.machines[number].changes |= {"seeds": (), "join_token": token}
                 cluster.machines[number].changes |= {"bootstrap": "seeds", "cluster": "local"}
@@ -111,7 +118,11 @@ def test_members_converge_and_revoked_machines_stay_out(seed: int) -> None:
                 return all(
                     sim.is_ready(number)
                     and names
-                    == {m.name for m in cluster[number].members() if m.state <= MemberState.SUSPECT}
+                    == {
+                        m.name[:2]
+                        for m in cluster[number].members()
+                        if m.state <= MemberState.SUSPECT
+                    }
                     and names >= set(link_names(cluster, number))
                     for number in sim.present - out
                 )
@@ -127,4 +138,6 @@ def test_members_converge_and_revoked_machines_stay_out(seed: int) -> None:
 def link_names(cluster: Cluster, number: int) -> list[str]:
     """Return the names of the machines to which a machine has links."""
     names = {machine.node: machine.name for machine in cluster[number].auth.cluster.machines()}
-    return [names[node] for node in cluster[number]._kernel.transport.links.outboxes()]
+    return [
+        names[registered_id(node)] for node in cluster[number]._kernel.transport.links.outboxes()
+    ]

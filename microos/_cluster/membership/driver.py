@@ -43,6 +43,7 @@ from microos.gossip.diagnostics import (
     MemberDied,
     MemberJoined,
     MemberLeft,
+    MemberReaped,
     MemberRefuted,
     MemberRestarted,
 )
@@ -223,6 +224,7 @@ class GossipDriver:
                 continue
             self._reported[member.node_id] = replace(member, since=self._clock.now())
             changes += _transitions(old, member)
+        changes += (MemberReaped(node_id) for node_id in before if node_id not in self._reported)
         if self._reported != before:
             self._gossiped = ()
             self.turn()
@@ -311,7 +313,7 @@ def _transitions(old: GossipMember | None, new: GossipMember) -> list[object]:
         case MemberState.DEAD:
             return [MemberDied(new.node_id, new.boot, new.is_refused)] * was_live
         case MemberState.LEFT:
-            return [MemberLeft(new.node_id)] * was_live
+            return [] if old is None else [MemberLeft(new.node_id)]
         case _ if old is None or old.state is MemberState.LEFT:
             return [MemberJoined(new.node_id, new.name, new.address)]
         case _ if was_live:
