@@ -24,6 +24,9 @@ from microos.auth._oidc_claims import ClaimMapper
 from microos.auth._tokens import base64url
 from microos.errors import SettingsError, UnauthorizedError, UnavailableError
 from microos.settings import OidcSettings, Settings
+from tests.acceptance.test_admission import SETTINGS as TOKENS
+from tests.acceptance.test_admission import form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.proc.processes import TIMEOUT
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -407,3 +410,31 @@ def test_forged_expired_and_foreign_tokens_are_rejected_and_audited(
             await auth.accounts.create("oidc:ann")
 
     run_cluster(scenario, 1, settings=Settings.local(oidc=TRUST))
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+def test_untrusted_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    provider = SimulatedProvider(monkeypatch)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        generous = OidcSettings(**TRUST, grants=("read microos:admin if sub=ann",))
+        await join_client(cluster, 1, "s1", oidc=generous)
+        member, client = cluster[0], cluster[1]
+        provider.wall = member._kernel.runtime.clock.wall
+        await cluster.wait_until(lambda: bool(member.discovery.instances("s1")), 5.0)
+
+        with acting_as(await client.auth.verify(provider.token())):
+            assert await client.call(FOLLOW[0], 2) == ["oidc:ann"] * 3
+        inflated = await client.auth.verify(provider.token(scope=""))
+        assert "read" in inflated.scopes
+        with acting_as(inflated), pytest.raises(UnauthorizedError, match="scope 'read'"):
+            await client.call(FOLLOW[0], 0)
+        with pytest.raises(UnauthorizedError, match="tampered"):
+            await client.auth.verify(provider.token(new_key("first")))
+        await cluster.wait_until(lambda: member.auth.audit()[0].target == "forged", 5.0)
+
+    run_cluster(scenario, 2, settings=TOKENS.replace(oidc=TRUST), services=services, first=0)
