@@ -92,6 +92,9 @@ PLATFORM_SCOPES = (
 )
 """The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
 
+SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
+"""The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
+
 EXTERNAL_PREFIX = "oidc:"
 """The prefix of names that an external provider vouches for. No account name has a colon."""
 

@@ -12,10 +12,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from microos._security.access import check_scope_name
-
-SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
-"""Matches a valid scope (RFC 6749, §3.3)."""
+from microos._security.access import SCOPE, check_scope_name
 
 
 class ScopeGrant(NamedTuple):

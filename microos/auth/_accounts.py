@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from urllib.parse import urlsplit
 
@@ -11,7 +10,7 @@ import msgspec
 from microos._base.arguments import require_str
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
-from microos._security.access import ADMIN, check_scope_name
+from microos._security.access import ADMIN, SCOPE, check_scope_name
 from microos.auth import _passwords as passwords
 from microos.auth._driver import AuthDriver
 from microos.auth._log import TIMEOUT
@@ -26,9 +25,6 @@ from microos.auth._messages import (
 from microos.auth._names import require_name
 from microos.auth._relay import RelayedOperation
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
-
-SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
-"""The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
 
 
 class Account(msgspec.Struct, frozen=True):

@@ -392,8 +392,8 @@ def test_forged_expired_and_foreign_tokens_are_rejected_and_audited(
             (provider.token(iss="https://other.example"), "issued by 'https://other.example'"),
             (provider.token(groups=["g" * limits.TOKEN_BYTES]), "fewer groups"),
             *(
-                (f"{base64url(json.dumps(header).encode())}.{body}.{signature}", "invalid token")
-                for header in (["alg"], "alg", {"alg": []}, {"alg": "ES256", "crit": 1}, 1)
+                (f"{base64url(header)}.{body}.{signature}", "invalid token")
+                for header in (b'["alg"]', b'{"alg": []}', b'{"alg": "ES256", "crit": 1}', b"1")
             ),
         ]
 

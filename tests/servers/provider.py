@@ -53,7 +53,7 @@ class OpenIdProvider:
             "redirect": self._redirect,
             "roles": ROLES,
         }
-        command = [program("node"), Path(__file__).with_suffix(".js"), json.dumps(options)]
+        command = (program("node"), Path(__file__).with_suffix(".js"), json.dumps(options))
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout is not None
         assert "listening\n" in iter(self._process.stdout.readline, "")
