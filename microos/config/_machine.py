@@ -62,8 +62,8 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     earlier: tuple[StoredDocument, ...] = ()
     """Earlier versions, in the order in which they were replaced."""
-    plaintexts: dict[bytes, bytes] = {}
-    """In a view, the plaintext of each secret by ciphertext. Always empty in a snapshot."""
+    plaintexts: tuple[tuple[bytes, bytes], ...] = ()
+    """In a view, the ciphertext and plaintext of each secret. Always empty in a snapshot."""
 
 
 class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
@@ -263,7 +263,8 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         audit = AuditTrail(limits.CLIENT_AUDIT_RECORDS)
         for record in reversed(list(islice(records, limits.CLIENT_AUDIT_RECORDS))):
             audit.append(record)
-        return _ConfigState(tuple(documents), audit.snapshot(), tuple(earlier), plaintexts)
+        secrets = tuple(plaintexts.items())
+        return _ConfigState(tuple(documents), audit.snapshot(), tuple(earlier), secrets)
 
     # Snapshots and invariants.
 
@@ -282,8 +283,8 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         for item in state.earlier:
             loaded._add_to_history(item)
         # A thread that has just fetched a document from the previous view still needs its secrets.
-        self.plaintexts = self._latest_plaintexts | state.plaintexts
-        self._latest_plaintexts = state.plaintexts
+        previous, self._latest_plaintexts = self._latest_plaintexts, dict(state.plaintexts)
+        self.plaintexts = previous | self._latest_plaintexts
         self._documents, self._deleted = loaded._documents, loaded._deleted
         self._earlier, self._earlier_of = loaded._earlier, loaded._earlier_of
         self._bytes, self._earlier_bytes = loaded._bytes, loaded._earlier_bytes

@@ -310,7 +310,7 @@ CHECK_ENDPOINT = "microos.config.faults"
 CHECK_TIMEOUT_MAX = 30.0
 """The most seconds that a member waits for each node on behalf of an untrusted client."""
 
-_Check = tuple[str, bytes, dict[bytes, bytes]]
+_Check = tuple[str, bytes, list[tuple[bytes, bytes]]]
 """A document's name and contents and, for an untrusted client, the plaintexts of its secrets."""
 _Proposal = tuple[str, bytes, float]
 """The arguments of `DeclaredValues.check`."""
@@ -422,7 +422,7 @@ class DeclaredValues:
                 if not kernel.access.may_see("config.read", document_resource(DEFAULT, name)):
                     return []
             plaintexts = decrypt_secrets(kernel.keyring, DEFAULT, name, data)
-        body = encode((name, data, plaintexts))
+        body = encode((name, data, list(plaintexts.items())))
         reply = await kernel.calls.attempt(node_id, CHECK_ENDPOINT, body, deadline)
         return _decode_errors(reply.body)
 
@@ -435,7 +435,7 @@ class DeclaredValues:
             documents = self._resolver.documents_with(name, document, declared._environment)
             if documents is not None:
                 plain = self._resolver.cluster.plain_at(
-                    declared._path, DEFAULT, documents, "decrypted", plaintexts
+                    declared._path, DEFAULT, documents, "decrypted", dict(plaintexts)
                 )
                 error = await self._executor(partial(declared._validation_error, plain))
                 found += [error] if error else []

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._cluster.kernel import Kernel
-from microos.errors import MicroosError, NoMemberError, UnauthorizedError
+from microos.errors import MicroosError, NoMemberError, UnauthorizedError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._publisher import EventPublisher
 from microos.event._store import READ, READ_WAIT, EventPage, ReadEventsRequest
+from microos.event._topic import awaits_token
 from microos.rpc.messages import LONG_POLL
 
 RESPONSE_TIMEOUT = 60.0
@@ -77,6 +78,8 @@ class RemoteLog:
         member = self._kernel.log.followed
         while True:
             try:
+                if self._kernel.local.is_untrusted and awaits_token(self._kernel.access):
+                    raise UnavailableError("cannot read events: this service has no token yet")
                 member = member or self._choose()
                 # A long poll can't distinguish an idle topic from a broken connection, so abort the
                 # poll if the state stream fails over to another member.

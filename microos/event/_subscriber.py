@@ -74,6 +74,7 @@ from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
     DurableSubscription,
+    awaits_token,
     may_read,
     require_read,
 )
@@ -593,6 +594,9 @@ class GroupConsumer:
                 core.handled(item.stored)
             else:
                 core.failed(item.stored, item.reason, self._clock.now(), permanent=True)
+        elif awaits_token(self._kernel.access):
+            core.not_started(item.stored, self._clock.now())
+            self._changed.set()  # The redelivery deadline has changed.
         # The session ended or shutdown began after this task was spawned.
         elif session.lost or self._leases.stopping.is_reached:
             core.not_started(item.stored, self._clock.now())

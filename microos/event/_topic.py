@@ -123,6 +123,11 @@ def may_read(access: Authorizer, topic: str) -> bool:
     return True
 
 
+def awaits_token(access: Authorizer) -> bool:
+    """Return whether this process is between tokens, so that it would skip readable events."""
+    return access.guards_data and access.has_account and access.own is None and not actor.get()
+
+
 def _require_read(access: Authorizer, topic: str) -> None:
     for name in _with_sources(topic):
         if not name.startswith(PLATFORM_PREFIX):

@@ -85,7 +85,8 @@ class ClusterChecks:
     def _compare(self, number: int) -> None:
         node = self._machines[number].node
         state = node._kernel.log.digest() if node is not None else None
-        if node is None or state is None:
+        # Each untrusted client holds its own view of the state.
+        if node is None or state is None or node._kernel.local.is_untrusted:
             return
         applied, digest = state
         has_log, group = node._kernel.log.is_local, node._kernel.log.group

@@ -1,0 +1,433 @@
+"""Config, locks and events on untrusted clients whose own authorization checks have been removed.
+
+Machines 0 to 2 are members. Machine 3 runs `orders`, which the rules allow, and machine 4 runs
+`intruder`, which they don't.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from microos._base.callbacks import do_nothing
+from microos._base.codec import encode
+from microos._base.hlc import HybridClock
+from microos._node.node import Node
+from microos._security.access import Actor, Identity, on_behalf_of
+from microos.config._machine import ConfigMachine
+from microos.config._messages import PutDocument
+from microos.errors import LeaseLostError, RejectedError, UnauthorizedError
+from microos.event._chunk import EventFilter
+from microos.event._consumer import DeadLetter
+from microos.event._group_machine import DeleteGroup, GroupMachine, JoinGroup
+from microos.event._machine import EventMachine, PausePublishing, PublishEvents
+from microos.event._record import EventRecord
+from microos.event._transient import RELAY_ENDPOINT, MessageEnvelope
+from microos.service import Service
+from microos.sync._machine import LockMachine
+from microos.sync._messages import AcquireLock
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+Scenario = Callable[[Cluster, Node, Node], Awaitable[None]]
+
+
+def run(scenario: Scenario, allowed: Sequence[str], *services: Service) -> None:
+    """Run a scenario in which only `orders` and the members may access the `allowed` resources."""
+    named = {name: Service(name) for name in ("orders", "intruder")}
+    named |= {service.name: service for service in services}
+
+    async def main(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2)
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
+        policy = cluster[0].auth.policy
+        await cluster[0].auth.accounts.create("admin", scopes=["microos:admin"])
+        await policy.allow("*/*", scope="")
+        await policy.deny("*/*", scope="", source="orders", priority=1)
+        await policy.deny("*/*", scope="", source="intruder", priority=1)
+        for resource in allowed:
+            await policy.allow(resource, scope="", source="orders", priority=2)
+        await policy.set_mode("enforce")
+        for number, name in enumerate(named, 3):
+            await join_client(cluster, number, name)
+            access: Any = cluster[number]._kernel.access
+            access.require = access.require_scope = do_nothing
+            access.may_see = lambda *_: True
+        await cluster.sleep(1.0)
+        await scenario(cluster, cluster[3], cluster[4])
+
+    run_cluster(
+        main,
+        5,
+        settings=SETTINGS,
+        services=lambda number: [*named.values()][number - 3 : number - 2] * (number >= 3),
+        first=0,
+        platform_events=True,
+    )
+
+
+async def denied(*attempts: Awaitable[Any]) -> None:
+    for attempt in attempts:
+        with pytest.raises(UnauthorizedError):
+            await attempt
+
+
+async def fail_over(cluster: Cluster, client: Node) -> Node:
+    """Crash the member that a client follows, and return a member that is still running."""
+    log = client._kernel.log
+    (number,) = (n for n in range(3) if cluster[n].id == log.followed)
+    before = log.followed
+    cluster.crash(number)
+    await cluster.wait_until(lambda: log.followed not in (None, before), 15.0)
+    return cluster[(number + 1) % 3]
+
+
+async def grant(member: Node, client: Node, *scopes: str) -> None:
+    """Give a client the token of a new account."""
+    secret = await member.auth.accounts.create("granted", scopes=scopes)
+    token = await member.auth.issue("granted", secret)
+    client._kernel.access.own = await member.auth.verify(token.access_token)
+    await client._kernel.log.barrier(timeout=5.0)
+
+
+def state_of(client: Node) -> bytes:
+    """Return the config, locks and consumer groups that a client holds."""
+    machines = client.config._machine, client.sync._machine, client.event._consumer_groups.machine
+    plaintexts = client.config._machine.plaintexts.values()
+    return b"".join([*(machine.snapshot() for machine in machines), *plaintexts])
+
+
+def test_config_is_readable_and_writable_only_where_the_rules_allow() -> None:
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        member = cluster[0]
+        await member.config.set("payroll.key", "hunter2", secret=True, reason="payday")
+        async with orders.config.watch("shop.limit") as limits:
+            assert (await anext(limits)).value is None
+            await orders.config.set("shop.password", "swordfish", secret=True)
+            await anext(limits)
+            await orders.config.set("stock", 1)  # This changes the view, but not the document.
+            await cluster.sleep(0.5)
+            await member.config.set("shop.limit", 5)
+            assert (await anext(limits)).value == 5
+            member = await fail_over(cluster, orders)
+            assert await orders.config.value("shop.limit", int).update(lambda n: n + 1) == 6
+            assert (await anext(limits)).value == 6
+        assert await orders.config.rollback("shop", 2) == 4
+        await member._kernel.log.barrier(timeout=5.0)
+        for node in (member, orders):
+            assert node.config.get("shop") == {"password": "swordfish", "limit": 5}
+        assert [record.version for record in orders.config.audit("shop")] == [4, 3, 2, 1]
+        assert b"swordfish" not in member.config._machine.snapshot()
+        assert not [
+            text for text in (b"payroll", b"hunter2", b"payday") if text in state_of(orders)
+        ]
+        assert not [text for text in (b"stock", b"swordfish") if text in state_of(intruder)]
+
+        # A ciphertext from a stolen disk doesn't decrypt in a document that the client may read.
+        stolen = member.config.read("payroll.key", secrets="encrypted").value
+        await orders.config.set("stock", {"key": stolen})
+        with pytest.raises(RejectedError, match="cannot be decrypted"):
+            orders.config.get("stock.key")
+
+        now = HybridClock().tick(orders._kernel.runtime.clock.wall())
+        await denied(
+            intruder.config.set("shop.limit", 0),
+            intruder.config.set("shop@orders.limit", 0, secret=True),
+            intruder.config.delete("shop"),
+            intruder.config.check("shop", {}),
+            orders.config.set("shop", 0, namespace="staging"),
+            orders.config.set("routes@orders", {}, namespace="microos"),
+            orders.config.set("other", {}, namespace="microos"),
+            orders.routes.split("orders", {"2": 1.0}),
+            *(
+                orders._kernel.log.execute(
+                    ConfigMachine, PutDocument("default", "stock", b"\0", None, *forged), timeout=5
+                )
+                for forged in ((member.name, now), (f"admin@{orders.name}", now), (orders.name, 1))
+            ),
+        )
+        await grant(member, orders, "microos:route:write")
+        await orders.routes.split("orders", {"2": 1.0})
+        await cluster.wait_until(lambda: intruder.routes.all() == {"orders": {"2": 1.0}}, 5.0)
+        await denied(orders.logs.set_level("microos", "debug"))
+
+        await member.auth.policy.deny("config.read/shop", scope="", source="orders", priority=3)
+        await cluster.wait_until(lambda: orders.config.get("shop") is None, 1.0)
+
+    run(scenario, ["config.*/shop", "config.*/stock"])
+
+
+def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        orders.config.value("shop.limit", int)
+        intruder.config.value("shop.limit", bool)
+        cluster[1].config.value("shop.name", str | None)
+
+        async def errors(value: Any) -> Any:
+            found, missing = await cluster[0].config._check_write(
+                "shop.limit", value, if_version=None, secret=True, timeout=2.0
+            )
+            return [error.path for error in found], missing
+
+        assert await errors(5) == ([], ())
+        assert await errors("many") == (["shop.limit"], ())
+        found = await orders.config.check("shop", {"limit": 5, "name": 5})
+        assert [error.path for error in found] == ["shop.name"]
+
+    run(scenario, ["config.read/shop"])
+
+
+def test_locks_work_from_views_and_only_where_the_rules_allow() -> None:
+    terms: list[int] = []
+    service = Service("orders")
+
+    @service.leader_task
+    async def sweep(lease: Any) -> None:
+        terms.append(lease.token)
+        await trio.sleep_forever()
+
+    async def take(lock: Any) -> int:
+        async with lock as lease:
+            token: int = lease.token
+        return token
+
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        member, tokens = cluster[0], list[int]()
+
+        async def wait_in_line(node: Node) -> None:
+            tokens.append(await take(node.sync.lock("ledger", wait=60.0)))
+
+        # `orders` may take the lock without being allowed to see who else holds it.
+        async with trio.open_nursery() as nursery, member.sync.lock("ledger") as lease:
+            tokens.append(lease.token)
+            nursery.start_soon(wait_in_line, orders)
+            await cluster.sleep(1.0)
+            assert orders.sync.owner("ledger") is None
+        async with orders.sync.watch_leader("scheduler") as leaders:
+            assert await anext(leaders) is None
+            async with trio.open_nursery() as nursery, orders.sync.lock("ledger") as lease:
+                tokens.append(lease.token)
+                member = await fail_over(cluster, orders)
+                nursery.start_soon(wait_in_line, member)
+                await cluster.sleep(1.0)
+                lease.check()
+            async with member.sync.leader("scheduler") as lease:
+                assert getattr(await anext(leaders), "token", None) == lease.token
+        assert tokens == sorted(set(tokens))
+        assert (len(tokens), len(terms)) == (4, 1)
+        assert intruder.sync.owners() == ()
+        assert b"ledger" not in state_of(intruder)
+
+        await member.auth.policy.allow("lock.write/*.sweep", scope="", priority=3)
+        await cluster.sleep(1.0)
+        own = AcquireLock("default", "ledger", 9, False, 1, orders.name, 0, orders.id)
+        await denied(
+            take(intruder.sync.lock("ledger")),
+            take(intruder.sync.leader("orders.sweep")),
+            take(orders.sync.lock("ledger", namespace="staging")),
+            take(orders.sync.lock("ledger", namespace="microos")),
+            orders._kernel.log.execute(LockMachine, replace(own, node=member.name), timeout=5.0),
+            orders._kernel.log.execute(LockMachine, replace(own, client_id=""), timeout=5.0),
+        )
+        await take(intruder.sync.leader("intruder.sweep"))
+
+        async def hold_during_partition() -> None:
+            async with orders.sync.lock("ledger"):
+                await member.auth.policy.deny("lock.*/*", scope="", source="orders", priority=4)
+                await cluster.sleep(1.0)  # A new rule doesn't end a lease.
+                cluster.partition([3], [0, 1, 2, 4])
+                tokens.clear()
+                await trio.sleep_forever()
+
+        with pytest.raises(LeaseLostError):
+            await hold_during_partition()
+        assert not tokens
+        await take(member.sync.lock("ledger", wait=30.0))
+
+    run(scenario, ["lock.write/ledger", "lock.read/scheduler", "lock.write/orders.*"], service)
+
+
+def test_durable_events_and_groups_follow_the_rules() -> None:
+    handled: list[int] = []
+    service = Service("orders")
+
+    @service.on("order.paid", group="shipping", durable=True, attempts=1)
+    async def ship(number: int) -> None:
+        handled.append(number)
+        if handled.count(13) == 1 and number == 13:
+            raise RuntimeError("unlucky")
+
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        member = cluster[0]
+        await member.event.topic("payroll.run").publish(1, key="ann")
+        await orders.event.topic("order.placed").publish_many([1, 2])
+        async with orders.event.topic("**").subscribe(since=0) as events:
+            assert [(await anext(events)).value for _ in range(2)] == [1, 2]
+            member = await fail_over(cluster, orders)
+            await member.event.topic("order.paid").publish_many([12, 13])
+            assert (await anext(events)).topic == "order.paid"
+        await cluster.sleep(5.0)
+        assert sorted(handled) == [12, 13]
+        assert [(g.name, g.lag) for g in await orders.event.groups()] == [("shipping", 0)]
+        assert await intruder.event.groups() == []
+        assert await intruder.event.search() == await orders.event.chain("ann") == []
+        assert b"shipping" not in state_of(intruder)
+
+        # The consumer may not write to the topic, so a member has copied the event.
+        store = orders.event._store
+        (letter,) = await orders.event.search("order.paid.dlq")
+        assert (letter.value, letter.origin) == (13, member.name)
+        (paid, _) = (await store.search(EventFilter(("order.paid",)), limit=2)).events
+
+        def publish(client: Node, topic: str, origin: str = "orders") -> Awaitable[Any]:
+            record = encode(EventRecord(topic, "", "", 0, origin, b"\0"))
+            return client._kernel.log.execute(EventMachine, PublishEvents((record,)), timeout=5.0)
+
+        def join(group: str, topic: str, service: str = "intruder") -> Awaitable[Any]:
+            command = JoinGroup(group, 9, 0, intruder.name, (topic,), 0, service, intruder.id)
+            return intruder._kernel.log.execute(GroupMachine, command, timeout=5.0)
+
+        policy = member.auth.policy
+        await policy.allow("event.*/*.dlq", scope="", priority=3)
+        await cluster.sleep(1.0)
+        await denied(
+            intruder.event.search("order.placed"),
+            intruder.event.search("order.paid.dlq"),
+            intruder.event.search("microos.**"),
+            join("spies", "order.paid"),
+            publish(intruder, "order.placed", "intruder"),
+            publish(orders, "order.paid.dlq"),
+            publish(orders, "order.placed", "payments"),
+            publish(orders, "microos.member.died"),
+            orders.event.retry("order.paid"),
+            orders.event.retention(seconds=1),
+            orders._kernel.log.execute(EventMachine, PausePublishing(True), timeout=5.0),
+        )
+        assert await intruder.event.search("**.dlq") == []
+
+        await policy.allow("event.*/order.paid", scope="", priority=3)
+        await cluster.sleep(1.0)
+        await denied(
+            join("shipping", "order.paid"),
+            join("shipping", "order.paid", "orders"),
+            intruder._kernel.log.execute(GroupMachine, DeleteGroup("shipping"), timeout=5.0),
+            intruder.event._publish_dead_letter("shipping", DeadLetter(paid, 1, "forged")),
+        )
+        assert await orders.event.retry("order.paid") == 1
+        await cluster.wait_until(lambda: handled.count(13) == 2, 5.0)
+
+        await grant(member, intruder, "microos:node:read")
+        topics = {event.topic for event in await intruder.event.search("microos.**", limit=100)}
+        assert "microos.member.joined" in topics
+        await denied(intruder.event.search("microos.config.changed"))
+        with on_behalf_of(Actor(Identity("ann", frozenset({"microos:event:read"})))):
+            await denied(member.event.search("microos.member.joined"))
+
+        # A consumer that loses access leaves its group, and later resumes without missing events.
+        await cluster.sleep(1.0)
+        rule = await policy.deny("event.read/order.paid", scope="", source="orders", priority=4)
+        await cluster.sleep(1.0)
+        await member.event.topic("order.paid").publish(14)
+        await cluster.sleep(3.0)
+        assert [(g.consumers, g.lag) for g in await member.event.groups()] == [((), 1)]
+        await policy.remove_rule(rule.number)
+        await cluster.wait_until(lambda: 14 in handled, 5.0)
+
+    run(scenario, ["event.read/order.*", "event.write/order.placed"], service)
+
+
+def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
+    handled: dict[str, list[int]] = {"orders": [], "intruder": []}
+    services = [Service(name) for name in handled]
+
+    def subscribe(service: Service) -> None:
+        @service.on("order.placed", group="workers")
+        async def receive(number: int) -> None:
+            handled[service.name].append(number)
+
+    for service in services:
+        subscribe(service)
+
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        member = cluster[0]
+        async with member.subscribe("**") as seen:
+            await cluster.sleep(1.0)
+            for number in range(20):
+                await (member, orders)[number % 2].publish("order.placed", number)
+            await cluster.sleep(1.0)
+            assert (sorted(handled["orders"]), handled["intruder"]) == (list(range(20)), [])
+            assert len([await anext(seen) for _ in range(20)]) == 20
+
+            # Write access to one topic doesn't reach a handler that subscribes to another.
+            handled["orders"].clear()
+            await member.auth.policy.allow("event.write/chat", scope="granted", priority=3)
+            await grant(member, intruder, "granted")
+            await cluster.sleep(1.0)
+            kernel = intruder._kernel
+            for topic in ("order.placed", "microos.member.died", "chat"):
+                body = encode((orders.id, [MessageEnvelope(topic, "orders.receive", 7)]))  # type: ignore[arg-type]
+                deadline = kernel.runtime.clock.now() + 5.0
+                await kernel.calls.attempt(member.id, RELAY_ENDPOINT, body, deadline)
+            await intruder.publish("chat", "hello")
+            assert (await anext(seen)).value == "hello"
+            assert not handled["orders"]
+
+        member = await fail_over(cluster, orders)
+        await member.auth.policy.allow("event.read/news", scope="granted", priority=3)
+        async with intruder.subscribe("news", "order.*") as news:
+            await cluster.sleep(3.0)
+            await orders.event.topic("order.placed").publish(1)
+            await orders.event.topic("news").publish(2)
+            assert (await anext(news)).value == 2
+
+    run(scenario, ["event.*/order.*", "event.write/news"], *services)
+
+
+def test_a_client_with_an_account_misses_nothing_while_it_obtains_its_token() -> None:
+    handled: list[int] = []
+    service = Service("orders")
+
+    @service.on("order.*", group="shipping", durable=True)
+    async def ship(number: int) -> None:
+        handled.append(number)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1)
+        member = cluster[0]
+        await member.config.set("shop.password", "swordfish", secret=True)
+        await member.event.topic("order.paid").publish(1)
+        await member.auth.accounts.create("admin", scopes=["microos:admin"])
+        secret = await member.auth.accounts.create("orders", scopes=["shop"])
+        await member.auth.policy.allow("*/*", scope="shop")
+        await member.auth.policy.allow("*/*", scope="", source="")
+        await member.auth.policy.set_mode("enforce")
+        auth = replace(cluster.settings.auth, client_id="orders", client_secret=secret)
+        await join_client(cluster, 2, "orders", auth=auth)
+        await cluster[2].wait_ready()
+
+        assert cluster[2].config.get("shop.password") == "swordfish"
+        await cluster.wait_until(lambda: handled == [1], 5.0)
+
+        # The lock passes to the client when its holder's session expires.
+        held = trio.Event()
+
+        async def hold() -> None:
+            async with cluster[3].sync.lock("ledger", ttl=2.0):
+                held.set()
+                await trio.sleep_forever()
+
+        await join_client(cluster, 3)
+        cluster[3]._kernel.tasks.spawn(hold)
+        await held.wait()
+        cluster.crash(3)
+        async with cluster[2].sync.lock("ledger", wait=10.0) as lease:
+            assert getattr(cluster[2].sync.owner("ledger"), "token", None) == lease.token
+
+    run_cluster(scenario, 4, settings=SETTINGS, services=lambda n: [service] * (n == 2), first=0)
