@@ -30,7 +30,7 @@ from microos.db._databases import ServedBy
 from microos.db._table import Page, Record
 from microos.discovery._discovery import Heartbeat, Instance, InstanceChange
 from microos.discovery._record import Subscription
-from microos.event._events import GroupInfo
+from microos.event._delegated import GroupInfo
 from microos.event._machine import Retention
 from microos.event._record import Event
 from microos.event._transient import Message

@@ -25,8 +25,8 @@ A request is evaluated in this order:
    is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
    otherwise.
 
-Buckets, documents and topics whose names start with `microos` are internal, and rules don't apply
-to them.
+Buckets, documents, locks and topics whose names start with `microos` are internal, and rules don't
+apply to them.
 """
 
 from __future__ import annotations
