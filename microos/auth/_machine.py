@@ -467,8 +467,10 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if operation is None:
             return super().authorize(command, access)
         access.require_scope(operation, ADMIN)
-        if command.audit_context.by != access.actor():
-            access.reject(operation, "its audit record names another account")
+        client = actor.get()
+        assert client is not None
+        if command.audit_context.by not in (access.actor(), client.source):
+            access.reject(operation, "its audit record names another author")
         return None
 
     def view(self, access: Authorizer) -> _AuthState:

@@ -20,6 +20,7 @@ from microos._security.keyring import Keyring, format_key
 from microos._telemetry.log_record import record_of
 from microos.auth import _issuer as issuer
 from microos.auth import _passwords as passwords
+from microos.auth import _rejections as rejections
 from microos.auth._issuer import Token, TokenIssuer
 from microos.auth._machine import RETRY_WINDOW
 from microos.auth._messages import SigningKey
@@ -36,6 +37,7 @@ from microos.service import _serving as serving
 from microos.service._service import Service
 from microos.settings import AuthSettings, Settings
 from tests.access import as_operator
+from tests.auth.test_tokens import Issuer
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -385,6 +387,85 @@ def test_tokens_with_unknown_keys_cost_few_messages(monkeypatch: pytest.MonkeyPa
     run_cluster(scenario, 1, seed=7, settings=SETTINGS)
 
     assert len(looks) == 1
+
+
+def test_invalid_tokens_are_audited_without_flooding_the_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rejections, "INTERVAL", 5.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        auth = cluster[0].auth
+        token = (await auth.issue("ann", await auth.accounts.create("ann"))).access_token
+        sign = partial(
+            auth._issuer.tokens.sign,
+            auth.accounts._stored("ann"),
+            (),
+            key=await auth._issuer._signing_key(),
+            keyring=auth._issuer.keyring(),
+            id="1",
+            client="ann",
+        )
+        tokens = {
+            "forged": f"{token[:-8]}AAAAAAAA",
+            "expired": sign(ttl=-60),
+            "foreign": Issuer().token(),
+        }
+        earlier = auth.audit()
+
+        for problem, invalid in [*tokens.items()] * 50:
+            with pytest.raises(UnauthorizedError) as caught:
+                await auth.verify(invalid)
+            assert caught.value.facts["problem"] == problem
+        await cluster.sleep(4 * rejections.INTERVAL)
+
+        records = [record for record in auth.audit() if record not in earlier]
+        assert Counter((each.action, each.target) for each in records) == {
+            ("reject token", problem): 2 for problem in tokens
+        }
+        assert any(each.details.endswith("it has expired (and 48 more)") for each in records)
+
+    run_cluster(scenario, 1, seed=7, settings=SETTINGS)
+
+
+def test_a_lagging_node_catches_up_before_it_rejects_an_unknown_account() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        lagging, other = (number for number in range(3) if number != leader)
+        auth = cluster[leader].auth
+        await auth.rotate()
+        await cluster.sleep(0.5)
+        cluster.partition([leader, other], [lagging])
+        token = await auth.issue("ann", await auth.accounts.create("ann"))
+        assert not cluster[lagging].auth.accounts.list()
+        cluster.heal()
+
+        assert await is_valid(cluster[lagging], token.access_token)
+        await auth.rotate(invalidate=True)
+        await becomes_invalid(cluster, cluster.nodes, token.access_token, 1.0)
+        assert len(auth.keys()["keys"]) == 1
+
+    run_cluster(scenario, 3, seed=7, settings=SETTINGS)
+
+
+def test_refreshing_does_not_extend_a_login_beyond_its_ttl() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        auth = cluster[0].auth
+        await auth.accounts.create("web", **WEB)
+        await auth.accounts.create("ann", user=True)
+        login = await log_in(cluster[0])
+        await cluster.sleep(40.0)
+
+        login = await auth.logins.refresh("web", login.refresh_token)
+        assert 18 <= login.expires_in <= 20
+        await cluster.sleep(21.0)
+        with pytest.raises(UnauthorizedError, match="maximum age"):
+            await auth.logins.refresh("web", login.refresh_token)
+
+    run_cluster(scenario, 1, seed=7, settings=SETTINGS.replace(auth={"login_ttl": 60.0}))
 
 
 def test_no_token_is_issued_for_a_secret_that_is_replaced_concurrently(

@@ -71,7 +71,7 @@ async def start(cluster: Cluster, *scopes: str) -> None:
     await form_cluster(cluster, 1, 2)
     create = cluster[0].auth.accounts.create
     await create("ann", secret=PASSWORD, scopes=["read"], user=True)
-    auth = AuthSettings(client_id="Web", client_secret=await create("web", scopes=scopes))
+    auth = AuthSettings(client_id="Site", client_secret=await create("site", scopes=scopes))
     await join_client(cluster, 3, "web", auth=auth)
     await cluster[3].wait_ready()
 
@@ -85,7 +85,7 @@ def test_a_client_logs_users_in_and_verifies_tokens_without_holding_a_secret() -
         await start(cluster)
         member, client = cluster[0], cluster[3]
         auth, logins = client.auth, client.auth.logins
-        assert [*auth._machine.accounts] == ["web"]  # The view already reflects its token.
+        assert [*auth._machine.accounts] == ["site"]  # The view already reflects its token.
         secret = await member.auth.accounts.create(
             "shop", redirects=[REDIRECT], login_scopes=["read"]
         )
@@ -168,16 +168,23 @@ def test_a_client_administers_only_with_the_scope() -> None:
         assert await attempts(create, SetPolicyMode(own, "off"), *internal) == {"forbidden"}
         assert await reasons(client.auth.rotate) == ["forbidden"]
 
-        await member.auth.accounts.update("web", scopes=["microos:admin"])
+        await member.auth.accounts.update("site", scopes=["microos:admin"])
         await cluster.sleep(1.0)
         assert await attempts(*internal) == {"forbidden"}
-        assert [account.name for account in client.auth.accounts.list()] == ["ann", "web"]
+        assert [account.name for account in client.auth.accounts.list()] == ["ann", "site"]
         await client.auth.accounts.update("ann", metadata={"team": "shop"})
         await client.auth.policy.set_mode("enforce")
         assert client.auth.audit(limit=2) == member.auth.audit(limit=2)
         token = await client.auth.issue("ann", PASSWORD)  # The update has kept her password.
         await client.auth.rotate(invalidate=True)
         await becomes_invalid(cluster, cluster.nodes, token.access_token, 1.0)
+        await cluster.sleep(1.0)
+        own = await client.auth.token()
+        assert await is_valid(member, own)
+
+        # Revoking a member ends the signing key on the client too.
+        await member.auth.cluster.revoke_member(cluster[2].id)
+        await becomes_invalid(cluster, [member, client], own, 1.0)
         await cluster.sleep(1.0)
         assert await is_valid(member, await client.auth.token())
 

@@ -35,7 +35,9 @@ from microos.auth._messages import (
     ExchangeCode,
     IssueCode,
     LoginGranted,
+    RecordRejection,
     RefreshLogin,
+    Rejection,
     RemoveRule,
     RevokeAccess,
     SetPolicyMode,
@@ -385,19 +387,24 @@ def test_one_user_cannot_log_others_out(monkeypatch: pytest.MonkeyPatch) -> None
     assert "ann-0" in log.machine.logins
 
 
-def test_logins_do_not_evict_other_changes_from_the_audit_log(
+def test_logins_and_rejections_do_not_evict_other_records_from_the_audit_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "ACCOUNT_CHANGES", 5)
+    monkeypatch.setattr(limits, "REJECTION_RECORDS", 3)
     log = Log()
+    log.do(RecordRejection(ABOUT, Rejection("reject backup", "", "")))
     for name in ("web", "ann"):
         log.do(CreateAccount(ABOUT, StoredAccount(name)))
     for number in range(10):
         log.authorize(number, "web", "ann")
         log.do(RevokeAccess(ABOUT, f"token-{number}"))
+        log.do(RecordRejection(ABOUT, Rejection("reject token", "forged", "")))
 
     assert [record.target for record in log.machine.audit] == ["web", "ann"]
     assert len(list(log.machine.login_audit)) == 5
+    counts = {action: len([*trail]) for action, trail in log.machine.rejections.items()}
+    assert (counts["reject token"], counts["reject backup"]) == (3, 1)
     for mode in ("off", "enforce") * 4:
         log.do(SetPolicyMode(ABOUT, mode))
     assert [record.action for record in log.machine.audit] == ["set policy mode"] * 5

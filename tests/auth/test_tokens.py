@@ -18,12 +18,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from microos._security.access import AuditContext
 from microos._security.keyring import Keyring
-from microos.auth._machine import AuthMachine
-from microos.auth._messages import SigningKey, StoredAccount
-from microos.auth._tokens import TokenCodec, _encode, _jwk, _private_key, decrypt_key, new_key
+from microos.auth._machine import REVOCATION_RETENTION, AuthMachine
+from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount
+from microos.auth._tokens import (
+    TokenCodec,
+    _encode,
+    _jwk,
+    _private_key,
+    decrypt_key,
+    key_set,
+    new_key,
+)
 from microos.errors import UnauthorizedError
 from microos.http._oauth import AuthorizationServer, OAuthRequest
+from tests.auth.test_machine import Log
 
 ISSUER = "shop:01"
 NOW = 1_700_000_000
@@ -179,6 +189,28 @@ def test_a_cached_token_is_invalidated_by_revocation_and_by_key_removal() -> Non
     issuer.tokens.changed()
     with pytest.raises(UnauthorizedError, match="unknown or expired key"):
         issuer.tokens.verify(other)
+
+
+def test_signing_is_deterministic() -> None:
+    assert Issuer().token() == Issuer().token()
+
+
+def test_a_replaced_key_expires_without_any_further_command() -> None:
+    issuer, log = Issuer(), Log()
+    issuer.machine.keys.clear()
+    log.machine = issuer.machine
+    successor = new_key(Random(1).randbytes, KEYRING, NOW)
+    log.do(AddSigningKey(AuditContext(NOW * 1000, "", ""), issuer.key, ""))
+    log.do(AddSigningKey(AuditContext(NOW * 1000, "", ""), successor, issuer.key.id))
+    stolen = issuer.signed(exp=2 * NOW)  # Whoever has the key can choose any expiry.
+
+    issuer.now += REVOCATION_RETENTION - 1
+    assert issuer.tokens.verify(stolen).name == "ann"
+    assert len(key_set(issuer.machine, issuer.now)["keys"]) == 2
+    issuer.now += 1
+    with pytest.raises(UnauthorizedError, match="signing key has expired"):
+        issuer.tokens.verify(stolen)
+    assert [key["kid"] for key in key_set(issuer.machine, issuer.now)["keys"]] == [successor.id]
 
 
 def test_introspection_reports_only_valid_access_tokens_as_active() -> None:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlencode
 
@@ -43,6 +44,7 @@ SHOP = "https://shop.example/callback"
 PAGE = "http://localhost:8000/?view=orders"
 PASSWORD = "correct horse"
 VERIFIER = "v" * 43
+ANNS_SCOPES = ["orders:read", "microos:admin"]
 
 
 class Server:
@@ -105,8 +107,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         settings = microos.Settings.local(cluster=CLUSTER, secret=key)
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             create, scopes = node.auth.accounts.create, ["orders:read", "orders:write"]
-            create("ann", secret=PASSWORD, scopes=["orders:read", "microos:admin"], user=True)
+            create("ann", secret=PASSWORD, scopes=ANNS_SCOPES, user=True)
+            create("mike", secret=PASSWORD, user=True)
             create("page", secret="", login_scopes=["orders:read"], redirects=[PAGE])
+            create("native", secret="", login_scopes=ANNS_SCOPES, redirects=[PAGE])
             create("console", secret="", scopes=["microos:admin"])
             secrets = {
                 "billing": create("billing", scopes=scopes),
@@ -116,6 +120,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
                 "operator": create(
                     "operator", scopes=["microos:admin:read", "microos:event:write"]
                 ),
+                "gateway": create("gateway", scopes=["microos:token:read"]),
                 "reader": create("reader", scopes=[operations()["status"].scope]),
             }
         yield Server(nodes, secrets)
@@ -261,6 +266,79 @@ def test_a_stolen_code_or_refresh_token_revokes_the_login(server: Server) -> Non
     eventually(lambda: not server.is_active(thief["access_token"]), "the token of the thief ends")
 
 
+def test_a_native_application_picks_its_port_and_narrows_its_scopes(server: Server) -> None:
+    link = {"client_id": "native", "redirect_uri": PAGE.replace("8000", "50123")}
+    response = log_in(server.login_url(**link))
+    assert response.headers["location"].startswith(link["redirect_uri"])
+    code = redirect_parameters(response)["code"]
+    for verifier in ("v" * 42, "v" * 129, "v" * 42 + "="):
+        malformed = server.tokens(code, {**link, "code_verifier": verifier})
+        assert error_of(malformed) == (400, "invalid_request")
+
+    def refresh(tokens: dict[str, str], **scope: str) -> requests.Response:
+        form = {"grant_type": "refresh_token", "refresh_token": tokens["refresh_token"]}
+        return server.post("token", {**form, "client_id": "native", **scope})
+
+    narrow = refresh(server.tokens(code, link).json(), scope="orders:read").json()
+    assert narrow["scope"] == claims_of(narrow["access_token"])["scope"] == "orders:read"
+    assert error_of(refresh(narrow, scope="orders:write")) == (400, "invalid_scope")
+    assert set(refresh(narrow).json()["scope"].split()) == set(ANNS_SCOPES)
+
+
+def test_a_login_client_does_not_get_the_scopes_of_its_users(server: Server) -> None:
+    form = {"client_id": "shop", "client_secret": server.secrets["shop"]}
+    form["grant_type"] = "client_credentials"
+
+    assert server.post("token", form).json()["scope"] == "orders:read"
+    assert error_of(server.post("token", {**form, "scope": "orders:write"})) == (
+        400,
+        "invalid_scope",
+    )
+
+
+def test_a_resource_server_introspects_tokens_without_admin_rights(server: Server) -> None:
+    secret = server.secrets["shop"]
+    issued = server.nodes.all[0].ask(
+        "token.issue", name="shop", secret=secret, audience=["billing"]
+    )
+
+    def post(path: str, name: str) -> Any:
+        form = {"client_id": name, "client_secret": server.secrets[name], "token": issued["token"]}
+        return server.post(path, form).json()
+
+    names = ("billing", "gateway", "reader")
+    assert [post("introspect", name)["active"] for name in names] == [True, True, False]
+    post("revoke", "shop")
+    assert post("introspect", "gateway") == {"active": False}
+
+
+def test_a_client_that_joined_with_a_token_serves_the_login_flow(tmp_path: Path) -> None:
+    first = microos.Settings.local(bootstrap="tokens", data_dir=str(tmp_path))
+    with blocking.open(settings=first) as member:
+        member.wait_ready()
+        create = member.auth.accounts.create
+        secret = create("shop", login_scopes=["orders:read"], redirects=[SHOP])
+        password = create("ann", scopes=ANNS_SCOPES, user=True)
+        join_token = member.auth.cluster.create_join_token(client=True)
+        settings = microos.Settings.local(join_token=join_token)
+        with blocking.open(settings=settings, client=True) as node:
+            browser = TestClient(create_app(node), follow_redirects=False)
+            client = {"client_id": "shop", "redirect_uri": SHOP}
+            query = {"code_challenge": challenge_of(VERIFIER), "code_challenge_method": "S256"}
+            url = f"/oauth/authorize?{urlencode({**client, **query, 'response_type': 'code'})}"
+            form = {"form": browser.get(url).cookies[oauth.COOKIE], "username": "ann"}
+            assert browser.post(url, data={**form, "password": "wrong"}).status_code == 403
+            location = browser.post(url, data={**form, "password": password}).headers["location"]
+
+            form = {**client, "client_secret": secret, "code_verifier": VERIFIER}
+            form["code"] = parse_qs(location.partition("?")[2])["code"][0]
+            tokens = browser.post("/oauth/token", data={**form, "grant_type": "authorization_code"})
+            form["token"] = tokens.json()["access_token"]
+            assert browser.post("/oauth/introspect", data=form).json()["scope"] == "orders:read"
+            assert browser.post("/oauth/revoke", data=form).status_code == 200
+            eventually(lambda: not node.auth.introspect(form["token"]), "the login has ended")
+
+
 def test_a_code_needs_its_verifier_its_url_and_its_client(server: Server) -> None:
     for change in ({"code_verifier": "w" * 43}, {"redirect_uri": SHOP}):
         assert error_of(server.tokens(server.code(), change)) == (400, "invalid_grant")
@@ -276,6 +354,8 @@ def test_a_code_needs_its_verifier_its_url_and_its_client(server: Server) -> Non
         {"redirect_uri": f"{PAGE}&more"},
         {"redirect_uri": PAGE.replace("localhost", "localhost:8000@evil.example")},
         {"redirect_uri": PAGE.upper()},
+        {"redirect_uri": PAGE.replace(":8000", ":8000.evil.example")},
+        {"client_id": "shop", "redirect_uri": SHOP.replace("example", "example:8443")},
         {"redirect_uri": SHOP},  # This URL belongs to another client.
         {"client_id": "nobody"},
         {"client_id": "ann"},
@@ -343,6 +423,10 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     # A password works only on the login page, and a client secret only on the other paths.
     form = {"grant_type": "client_credentials", "client_id": "ann", "client_secret": PASSWORD}
     assert error_of(server.post("token", form)) == (401, "invalid_client")
+    # `str.lower` turns the Kelvin sign into a `k`.
+    kelvin = {**form, "client_id": "mi\N{KELVIN SIGN}e"}
+    assert error_of(server.post("token", kelvin)) == (401, "invalid_client")
+    assert attempt(kelvin["client_id"], PASSWORD) == 403
     assert attempt("billing", server.secrets["billing"]) == 403
 
     found = [attempt("Bob", f"<b>{number}") for number in range(FAILURE_BURST + 1)]
