@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from microos._base.codec import encode
+from microos._base.codec import encode_in_order
 from microos._base.types import NodeId
 from microos._cluster.consensus.machines import MachineRegistry
 from microos._security.access import Actor, Authorizer, on_behalf_of
@@ -41,7 +41,7 @@ class ClientViews:
                 continue
             self._inputs[number] = inputs
             with on_behalf_of(client):
-                view = encode(machine.view(access))
+                view = encode_in_order(machine.view(access))
             if (digest := sha256(view).digest()) != self._digests.get(number):
                 self._digests[number], views[number] = digest, view
         return machines.view_chunks(NodeId(client.client), views)
