@@ -317,6 +317,7 @@ class Kv(Handle):
             NoQuorumError: If a majority of the voters didn't respond. Nothing was changed.
             UncertainError: If the removal wasn't confirmed in time. It may still take effect.
         """
+        self._kernel.access.require_scope("ring.force_remove", "microos:ring:write")
         wait = self._resolve_timeout(timeout)
         members, holdings = self._kernel.members.all(), self._ring().holdings
         named = [member.node_id for member in members if node in (member.name, member.node_id)]

@@ -179,7 +179,8 @@ class Metrics(Handle):
             attribute=_own_values,
             redact=_name_only,
         )
-        kernel.gateway.serve(FINAL_VALUES, self._handle_final_values)
+        if not kernel.settings.client:
+            kernel.gateway.serve(FINAL_VALUES, self._handle_final_values)
         kernel.shutdown.on_leave(self._send_final_values)
 
     async def _measure_delay(self) -> None:
