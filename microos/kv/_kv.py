@@ -314,6 +314,7 @@ class Kv(Handle):
 
         Raises:
             RejectedError: If the node is alive or owns no slots.
+            UnauthorizedError: If the caller needs the scope `microos:ring:write` and lacks it.
             NoQuorumError: If a majority of the voters didn't respond. Nothing was changed.
             UncertainError: If the removal wasn't confirmed in time. It may still take effect.
         """

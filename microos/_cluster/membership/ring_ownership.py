@@ -32,6 +32,7 @@ from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.diagnostics import PlannerDiagnostic
 from microos.ring.epochs import (
+    DecommissionOwners,
     RingCommand,
     RingCommandRejected,
     RingCommandResult,
@@ -95,6 +96,11 @@ class OwnershipMachine(TypedMachine[RingCommand, RingCommandResult, msgspec.Raw]
 
     def _apply(self, state: RingState, command: RingCommand, revision: Revision) -> RingTransition:
         return apply(state, command, revision, self._scores)
+
+    def authorize(self, command: RingCommand, access: Authorizer) -> None:
+        if not isinstance(command, DecommissionOwners):
+            return super().authorize(command, access)
+        access.require_scope("ring.force_remove", "microos:ring:write")
 
     def view(self, access: Authorizer) -> msgspec.Raw:
         return self.dump()
