@@ -19,7 +19,6 @@ library's limits or on the depth of the caller's stack.
 
 from collections import deque
 from collections.abc import Callable
-from functools import cache
 from itertools import islice
 from typing import Any
 
@@ -244,7 +243,6 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
     def view(self, access: Authorizer) -> _ConfigState:
         """Return the documents that a client may read, with their history and their secrets."""
 
-        @cache
         def may_see(namespace: str, name: str) -> bool:
             return access.may_see("config.read", document_resource(namespace, name))
 

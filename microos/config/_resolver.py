@@ -74,7 +74,7 @@ class ConfigResolver:
         self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
         self._machine = self.cluster.machine
         self._watches = WatchRegistry()
-        self._in_view: set[StoredDocument] = set()
+        self._in_view: dict[StoredDocument, None] = {}
         """On an untrusted client, the documents in the previous view."""
         self._access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
@@ -270,9 +270,10 @@ class ConfigResolver:
                 self._notify_document(event.namespace, event.name)
             case MachineRestored() if self._kernel.local.is_untrusted:
                 # An untrusted client restores a view whenever any document in it changes.
-                before, self._in_view = self._in_view, set(self._machine.documents())
-                for key in sorted({item.key for item in before ^ self._in_view}):
-                    self._notify_document(*key)
+                before, self._in_view = self._in_view, dict.fromkeys(self._machine.documents())
+                for item in before | self._in_view:
+                    if item not in before or item not in self._in_view:
+                        self._notify_document(*item.key)
             case MachineRestored():
                 for key in self._watches:
                     self._watches.notify(key)
