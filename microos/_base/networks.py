@@ -30,4 +30,4 @@ def _prefix(address: str, ipv4_length: int, ipv6_length: int) -> str:
     if found is None:
         return address
     length = ipv4_length if found.version == 4 else ipv6_length
-    return str(ip_network((found.packed, length), strict=False))
+    return str(ip_network((found.packed, length), strict=False)).removesuffix("/32")

@@ -55,7 +55,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.http import _oauth as oauth
-from microos.http._clients import forwarded_scope, hide_error
+from microos.http._clients import forwarded_scope, hide_error, peer_of
 from microos.http._endpoint import (
     READ_TIMEOUT,
     ApiRequest,
@@ -297,7 +297,7 @@ class OAuthApp:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
             return _failure(UnavailableError(hide_error(error)))
-        host = request.client.host if request.client else ""
+        host = peer_of(request.scope)
         client = client_of(host)
         self._pending[client] += 1
         try:

@@ -56,6 +56,16 @@ def hide_error(error: Exception) -> str:
     return "the node cannot handle this request at the moment; its log says why"
 
 
+def peer_of(scope: Mapping[str, Any]) -> str:
+    """Return the address that the ASGI server reports for a request's sender."""
+    client, server = scope.get("client"), scope.get("server")
+    if client and client[0]:
+        return str(client[0])
+    # A TCP client can hide its address by resetting the connection early, which mustn't make it a
+    # local proxy.
+    return "unknown" if server and server[1] is not None else "127.0.0.1"
+
+
 def forwarded_scope(scope: Mapping[str, Any], trusted_proxies: Sequence[str]) -> dict[str, Any]:
     """Return an ASGI scope with the client and scheme that the trusted proxies report.
 
@@ -72,8 +82,7 @@ def forwarded_scope(scope: Mapping[str, Any], trusted_proxies: Sequence[str]) ->
         joined = b",".join(value for name, value in scope["headers"] if name == header)
         return [value.strip() for value in joined.decode("latin-1").split(",")]
 
-    # The peer of a Unix socket has no address.
-    client = (scope.get("client") or ("",))[0] or "127.0.0.1"
+    client = peer_of(scope)
     hops = [_without_port(hop) for hop in values(b"x-forwarded-for")]
     if not is_trusted(client):
         if client not in hops:

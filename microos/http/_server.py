@@ -57,26 +57,34 @@ class ConnectionsCrowded(msgspec.Struct, frozen=True):
 
 
 class ConnectionTable:
-    """A server's open connections, grouped by client and ordered by age."""
+    """A server's open connections, grouped by client and ordered by age.
+
+    A closed connection counts until its request has finished. Otherwise, a client could queue any
+    amount of work by hanging up after each request.
+    """
 
     def __init__(self) -> None:
         self._clients: dict[str, list[HttpConnection]] = {}
         self._count = 0
 
     def add(self, connection: HttpConnection) -> None:
-        """Add a connection, and abort another one if that exceeds the limit."""
+        """Add a connection, and abort one of the busiest client's if that exceeds the limit."""
         self._clients.setdefault(connection.source, []).append(connection)
         self._count += 1
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = CONNECTIONS_MAX
         if descriptors != resource.RLIM_INFINITY:
             limit = min(limit, descriptors // DESCRIPTOR_DIVISOR)
-        if self._count > limit:
-            busiest = max(self._clients.values(), key=len)
-            stalled = (each for each in busiest if each.is_waiting and each is not connection)
-            victim = next(stalled, busiest[0])
-            self.discard(victim)
-            victim.transport.abort()
+        if self._count <= limit:
+            return
+        busiest = max(self._clients.values(), key=len)
+        live = [each for each in busiest if each.is_open]
+        # A new connection is waiting too, so it only displaces another client's running request.
+        victim = next((each for each in live if each.is_waiting), live[0] if live else None)
+        if self._count > 2 * limit:  # Many clients have abandoned their requests.
+            victim = connection
+        if victim is not None:
+            victim.abort()
             log_sparingly(ConnectionsCrowded(victim.source, limit))
 
     def discard(self, connection: HttpConnection) -> None:
@@ -95,12 +103,32 @@ class HttpConnection(H11Protocol):
     """
 
     source = ""
+    is_open = True
+    _requests = 0
     _timer: asyncio.TimerHandle | None = None
 
     def __init__(self, table: ConnectionTable, **options: Any) -> None:
         super().__init__(**options)
         self._table = table
         self.logger = _logger
+        self.app = partial(self._run_request, self.app)
+
+    async def _run_request(self, app: Any, *arguments: Any) -> None:
+        self._requests += 1
+        try:
+            await app(*arguments)
+        finally:
+            self._requests -= 1
+            self._release()
+
+    def abort(self) -> None:
+        self.transport.abort()
+        self.is_open = False
+        self._release()
+
+    def _release(self) -> None:
+        if not (self.is_open or self._requests):
+            self._table.discard(self)
 
     @property
     def is_waiting(self) -> bool:
@@ -110,12 +138,15 @@ class HttpConnection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.source = client_of(self.client[0] if self.client else "")
+        # uvicorn doesn't know the address of a client that has already reset the connection.
+        self.client = transport.get_extra_info("peername")[:2]
+        self.source = client_of(self.client[0])
         self._update_timer()
         self._table.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._table.discard(self)
+        self.is_open = False
+        self._release()
         self._stop_timer()
         super().connection_lost(exc)
 
@@ -147,7 +178,7 @@ class HttpConnection(H11Protocol):
         if self.transport.get_write_buffer_size() < unsent:  # The client is still reading.
             self._update_timer()
         else:
-            self.transport.abort()
+            self.abort()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

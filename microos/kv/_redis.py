@@ -40,8 +40,8 @@ class _RedisBucketBackend(BucketBackend):
             )
         except ValueError:  # The exception's message may contain part of the password.
             raise ValueError(
-                f"invalid Redis URL {redact_url(url)!r}; expected redis://USER:PASSWORD@HOST:PORT/0 "
-                "with special characters percent-encoded"
+                f"invalid Redis URL {redact_url(url)!r}; expected "
+                "redis://USER:PASSWORD@HOST:PORT/0, with special characters percent-encoded"
             ) from None
         self._write_if = self._client.register_script(WRITE_IF)
 

@@ -44,6 +44,12 @@ def test_the_client_is_the_last_address_before_the_trusted_proxies(
     assert found["scheme"] == ("http" if peer == "192.0.2.1" else "https")
 
 
+def test_a_tcp_client_without_an_address_is_not_a_local_proxy() -> None:
+    scope = {"server": ("10.0.0.5", 80), "headers": [(b"x-forwarded-for", b"192.0.2.1")]}
+
+    assert clients.peer_of(clients.forwarded_scope(scope, PROXIES)) == "unknown"
+
+
 def test_a_proxy_must_be_an_address_or_a_network() -> None:
     with pytest.raises(SettingsError, match=r"http\.trusted_proxies: .* got 'nginx'"):
         Settings.load(environment={"MICROOS_HTTP__TRUSTED_PROXIES": "10.0.1.0/24, nginx"})

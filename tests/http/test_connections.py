@@ -6,12 +6,14 @@ import asyncio
 import logging
 import resource
 import socket
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, suppress
 
 import pytest
 from starlette.applications import Starlette
-from starlette.responses import StreamingResponse
+from starlette.background import BackgroundTask
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from microos._base.types import Address
@@ -32,7 +34,9 @@ async def firehose() -> AsyncIterator[bytes]:
 
 @pytest.fixture
 def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
+    is_over = threading.Event()
     routes = [
+        Route("/busy", lambda request: Response(background=BackgroundTask(is_over.wait))),
         Route("/stream", lambda request: StreamingResponse(endless())),
         Route("/firehose", lambda request: StreamingResponse(firehose())),
     ]
@@ -40,6 +44,7 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
     running = server.HttpServer(Address("127.0.0.1", 0))
     running.start(None)
     yield running.address.host, running.address.port
+    is_over.set()
     running.stop()
 
 
@@ -91,17 +96,33 @@ def test_the_busiest_client_makes_room_for_new_connections(
     with ExitStack() as stack:
         early = stack.enter_context(connect(address, "127.0.0.1"))
         hoard = []
-        for _ in range(10):
+        for _ in range(3):
             hoard.append(stack.enter_context(connect(address, "127.0.0.9", held)))
             if b"/stream" in held:
                 assert hoard[-1].recv(12) == b"HTTP/1.1 200"
         late = stack.enter_context(connect(address, "127.0.0.2"))
 
-        for connection in hoard[:-2]:
-            wait_closed(connection)
+        wait_closed(hoard[0])
         for connection in (early, late):
             connection.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             assert connection.recv(12) == b"HTTP/1.1 404"
+
+
+def test_abandoned_requests_count_until_they_finish(
+    address: tuple[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (8, 8))
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT", 1000.0)
+    for _ in range(2):
+        with connect(address, "127.0.0.9", b"GET /busy HTTP/1.1\r\nHost: x\r\n\r\n") as stranger:
+            assert stranger.recv(12) == b"HTTP/1.1 200"
+            stranger.shutdown(socket.SHUT_WR)
+            wait_closed(stranger)
+
+    with connect(address, "127.0.0.9") as stranger:
+        assert stranger.recv(1) == b""
+    with connect(address, "127.0.0.1", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n") as other:
+        assert other.recv(12) == b"HTTP/1.1 404"
 
 
 def test_oversized_headers_are_rejected_without_a_log_record(
