@@ -10,10 +10,14 @@ to the client instead.
 Before a trusted node sends data to an untrusted client, it asks for that client's token with
 `identify`. Clients reveal their token only to trusted nodes, so they never send each other data
 directly.
+
+Revoking a member invalidates every token before the clients can know. If a request carries an
+invalid token, the gateway therefore gives the client a moment to renew it.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 
 from microos._base.types import NodeId, is_untrusted
@@ -31,7 +35,16 @@ from microos.errors import MicroosError, UnavailableError
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
 
 TOKEN = "microos.token"
-"""The endpoint at which an untrusted client presents its own token."""
+"""The endpoint at which an untrusted client presents its own token.
+
+If the request contains a rejected token, the response is its replacement, if there is one.
+"""
+
+_RENEWAL_ENDPOINTS = ("microos.auth.", "microos.feed")
+"""The prefixes of the endpoints that a renewal depends on, which therefore can't wait for one."""
+
+RENEWAL_TIMEOUT = 2.0
+"""Seconds for which a request with an invalid token waits for the client to replace it."""
 
 TOKEN_MAX_AGE = 1.0
 """Seconds for which a presented token is reused. It is still verified on every use."""
@@ -75,7 +88,11 @@ class ClientGateway:
         Raises:
             NoQuorumError: If this node hasn't loaded the policy yet.
         """
-        identity, token_error = await self._verify(call.token)
+        if is_untrusted(call.caller) and not call.endpoint.startswith(_RENEWAL_ENDPOINTS):
+            verified = await self._verify_or_renew(call.token, call.caller, call.deadline)
+        else:
+            verified = await self._verify(call.token)
+        identity, token_error = verified
         if is_untrusted(call.caller):
             return Actor(identity, call.source, call.caller, token_error)
         kind: ActorKind = "command" if call.flags & COMMAND else "application"
@@ -101,12 +118,28 @@ class ClientGateway:
             presented = reply.body.decode(errors="replace"), self._calls.service_of(client_id)
             self._presented[client_id] = presented
         token, service = presented
-        identity, token_error = await self._verify(token)
+        identity, token_error = await self._verify_or_renew(token, client_id, deadline)
         return Actor(identity, service, client_id, token_error)
 
     async def _present_token(self, call: IncomingCall) -> bytes:
+        if call.body:
+            rejected = call.body.decode(errors="replace")
+            return (await self._access.renewed(rejected, call.deadline)).encode()
         own = self._access.own
         return b"" if own is None else own.token.encode()
+
+    async def _verify_or_renew(
+        self, token: str, client_id: NodeId, deadline: float
+    ) -> tuple[Identity | None, str]:
+        """Verify a client's token or, if it is invalid, the replacement that the client offers."""
+        identity, token_error = await self._verify(token)
+        if token_error:
+            deadline = min(deadline, self._calls.scheduler.now() + RENEWAL_TIMEOUT)
+            with suppress(MicroosError):
+                reply = await self._calls.attempt(client_id, TOKEN, token.encode(), deadline)
+                if reply.body:
+                    return await self._verify(reply.body.decode(errors="replace"))
+        return identity, token_error
 
     async def _verify(self, token: str) -> tuple[Identity | None, str]:
         access = self._access

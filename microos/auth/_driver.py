@@ -58,7 +58,7 @@ class AuthDriver(Handle):
             access.renewed = self.own_token.renewed
         kernel.machines.register(self.log.machine, self._on_event)
         if kernel.keyring is not None:
-            kernel.keyring.on_change.append(lambda: self._on_event(None))
+            kernel.keyring.on_change.append(self._on_secrets_changed)
         kernel.tasks.on_start(self._run)
         self._has_changed = trio.Event()
         if kernel.local.is_untrusted:
@@ -87,6 +87,11 @@ class AuthDriver(Handle):
     def new_secret(self) -> str:
         """Return a random 256-bit secret."""
         return tokens.base64url(self._kernel.runtime.entropy(32))
+
+    def _on_secrets_changed(self) -> None:
+        """Stop trusting the signing keys of exposed secrets, here and on this node's clients."""
+        self.log.machine.view_version += 1
+        self._on_event(None)
 
     def _on_event(self, event: object) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""

@@ -7,6 +7,7 @@ once the new token is available.
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
 
 import msgspec
@@ -57,6 +58,8 @@ class ServiceToken:
         self._log = log
         self._issuer = issuer
         self._is_valid = trio.Event()
+        self._issued: deque[str] = deque(maxlen=4)
+        """The latest tokens, which requests that are in flight may still carry."""
         self.has_tried = trio.Event()
         """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
@@ -70,6 +73,7 @@ class ServiceToken:
             delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
                 own = self._access.own = await self._issue()
+                self._issued.append(own.token)
                 if self._kernel.local.is_untrusted:
                     # What this client may read depends on its token.
                     with suppress(MicroosError):
@@ -142,7 +146,7 @@ class ServiceToken:
 
     async def renewed(self, rejected: str, deadline: float) -> str:
         """Return the replacement for a rejected token, or an empty string on timeout."""
-        if has_user() or actor.get() is not None:
+        if has_user() or actor.get() is not None or rejected not in ("", *self._issued):
             return ""  # Users and admin operations must never gain the service's privileges.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
             if self._access.own is not None and self._access.own.token == rejected:

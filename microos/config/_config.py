@@ -44,11 +44,15 @@ from microos.config._secrets import (
     SecretsMode,
 )
 from microos.config._value import ConfigErrorDetail, ConfigValue, DeclaredValues
+from microos.errors import UnavailableError
 
 T = TypeVar("T")
 
 CHECK_TIMEOUT = 1.0
 """Seconds that `Config.check` waits for each node by default."""
+
+RENEWAL_POLL_INTERVAL = 0.05
+"""Seconds between attempts at a linearizable read while an untrusted client renews its token."""
 
 
 class ConfigItem(msgspec.Struct, frozen=True):
@@ -199,7 +203,16 @@ class Config(Handle):
             NoQuorumError: If a quorum of voters didn't respond in time.
         """
         require_seconds("timeout", timeout)
+        deadline = self._clock.now() + timeout
         await self._kernel.log.barrier(timeout=timeout)
+        while self._machine.is_withheld:
+            await self._clock.sleep_until(min(deadline, self._clock.now() + RENEWAL_POLL_INTERVAL))
+            if self._clock.now() >= deadline:
+                raise UnavailableError(
+                    f"cannot read config {path!r} because this client has not been able to renew "
+                    "its access token; check the log for `auth.no_token`"
+                )
+            await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         return self.read(path, namespace=namespace, secrets=secrets)
 
     def paths(self, *, namespace: str = DEFAULT) -> tuple[str, ...]:

@@ -29,7 +29,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.hlc import to_unix_time
 from microos._base.types import Revision, SessionId, Version, pack_position
-from microos._security.access import Authorizer
+from microos._security.access import Authorizer, actor
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._values.tags import is_tag, mark_as_set
 from microos.config._access import document_resource, is_built_in, require_write
@@ -63,6 +63,8 @@ class _ConfigState(msgspec.Struct, frozen=True, array_like=True):
     """Earlier versions, in the order in which they were replaced."""
     plaintexts: tuple[tuple[bytes, bytes], ...] = ()
     """In a view, the ciphertext and plaintext of each secret. Always empty in a snapshot."""
+    is_withheld: bool = False
+    """Whether this view is empty only because the client's token needs to be renewed."""
 
 
 class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
@@ -76,6 +78,8 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         """Makes the checks on an untrusted client's command that need more than this state."""
         self.decrypt_secrets: Callable[[str, str, bytes], dict[bytes, bytes]] = lambda *_: {}
         """Given a namespace, a name and a document, returns its plaintexts by ciphertext."""
+        self.is_withheld = False
+        """On an untrusted client, whether the documents await the renewal of its token."""
         self.plaintexts: dict[bytes, bytes] = {}
         """On an untrusted client, the plaintexts from the current view and the previous one."""
         self._latest_plaintexts: dict[bytes, bytes] = {}
@@ -242,6 +246,10 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
 
     def view(self, access: Authorizer) -> _ConfigState:
         """Return the documents that a client may read, with their history and their secrets."""
+        client = actor.get()
+        if client and client.token_error and access.guards_data and access.mode == "enforce":
+            # An anonymous view would make the client's documents appear to have been deleted.
+            return _ConfigState(is_withheld=True)
 
         def may_see(namespace: str, name: str) -> bool:
             return access.may_see("config.read", document_resource(namespace, name))
@@ -273,6 +281,9 @@ class ConfigMachine(TypedMachine[ConfigCommand, DocumentWritten, _ConfigState]):
         return _ConfigState(tuple(documents), self.audit.snapshot(), tuple(self._earlier.values()))
 
     def load(self, state: _ConfigState) -> None:
+        self.is_withheld = state.is_withheld
+        if state.is_withheld:
+            return
         # Other threads keep reading meanwhile, so fill the tables before they become visible.
         loaded = ConfigMachine()
         loaded.audit = AuditTrail(limits.AUDIT_RECORDS_MAX, state.audit)

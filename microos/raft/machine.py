@@ -117,6 +117,8 @@ class TypedMachine(ABC, Generic[C, R, S]):
     number: int
     name: str
     version = 1
+    view_version = 0
+    """Increment this when `view` changes for a local reason, rather than through a command."""
 
     _decode_command: Decoder[C]
     _decode_result: Decoder[R | CommandRejected]

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
+import trio
 
 from microos._base import limits
 from microos._cluster.admission.registry import RegistryChanged
+from microos._cluster.reencryption import Reencryption
 from microos._node.node import Node
 from microos._security.access import ADMIN
 from microos._security.keyring import Keyring, format_key
@@ -17,6 +21,7 @@ from microos.gossip.diagnostics import MemberSuspected
 from microos.settings import AuthSettings, Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, has_three_voters, join
 from tests.acceptance.test_auth import WEB, is_valid, log_in
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -34,6 +39,10 @@ def key_ids(node: Node) -> set[str]:
 def traffic_key_ids(node: Node) -> set[int]:
     assert node._kernel.admission is not None
     return set(node._kernel.admission.keys.traffic._keys)
+
+
+def followed_by(cluster: Cluster, client: Node) -> Node:
+    return next(node for node in cluster.nodes if node.id == client._kernel.log.followed)
 
 
 def is_revoked(node: Node, name: str) -> bool:
@@ -157,3 +166,84 @@ def test_removing_a_shared_secret_ends_the_signing_keys_that_it_protected() -> N
         assert len(key_ids(cluster[0])) == 1
 
     run_cluster(scenario, 1, settings=Settings.local(secret=old))
+
+
+@pytest.mark.system
+@pytest.mark.seeds(1)
+def test_an_untrusted_client_keeps_working_while_it_renews_its_token(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2, 3)
+        await has_three_voters(cluster)
+        auth = cluster[0].auth
+        secret = await auth.accounts.create("billing", scopes=["billing", ADMIN])
+        await cluster[0].config.set("db.password", "hidden", secret=True)
+        for resource in ("config.read/db", "kv.write/carts"):
+            await auth.policy.allow(resource, scope="billing")
+        await auth.policy.set_mode("enforce")
+        await join_client(cluster, 4, auth=AuthSettings(client_id="billing", client_secret=secret))
+        client, seen = cluster[4], set()
+        stolen = await client.auth.token()
+
+        async def watch() -> None:
+            async for item in client.config.watch("db.password"):
+                seen.add(item.value)
+
+        async def read() -> None:
+            while True:
+                seen.add((await client.config.read_latest("db.password")).value)
+
+        async def write() -> None:
+            while True:
+                await client.kv.bucket("carts").put("ann", 1)
+
+        followed = followed_by(cluster, client)
+        revoked = next(
+            n for n in cluster.nodes[:4] if n not in (followed, cluster[cluster.leader()])
+        )
+        async with trio.open_nursery() as nursery:
+            for task in (watch, read, write):
+                nursery.start_soon(task)
+            await cluster.sleep(0.1)
+            await followed.auth.cluster.revoke_member(revoked.name)
+            await cluster.sleep(1.0)
+            nursery.cancel_scope.cancel()
+
+        assert seen == {"hidden"}
+        assert not await is_valid(client, stolen)
+        assert await is_valid(followed, await client.auth.token(timeout=0.0))
+        # The client only offers a replacement for its own token.
+        assert await client._kernel.access.renewed("a user's token", inf) == ""
+
+    run_cluster(scenario, 5, seed=seed, first=0, settings=SETTINGS)
+
+
+@pytest.mark.system
+@pytest.mark.seeds(1)
+def test_an_untrusted_client_drops_the_signing_keys_even_if_none_replaces_them(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Reencryption, "start", lambda *_: None)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2, 3)
+        await has_three_voters(cluster)
+        secret = await cluster[0].auth.accounts.create("billing")
+        await join_client(cluster, 4)
+        client, members = cluster[4], cluster.nodes[:4]
+
+        # If the client follows the revoked member, it has to find another one first.
+        for is_followed, within in ((False, 1.0), (True, 20.0)):
+            followed = followed_by(cluster, client)
+            others = [n for n in members if n is not followed and n.statistics().role != "leader"]
+            revoked, revoker = (followed, others[0]) if is_followed else (others[0], followed)
+            stolen = (await revoked.auth.issue("billing", secret)).access_token
+            assert await is_valid(client, stolen)
+
+            await revoker.auth.cluster.revoke_member(revoked.name)
+
+            await cluster.wait_until(lambda: not key_ids(client), within, "the keys were gone")
+            assert not await is_valid(client, stolen)
+            members.remove(revoked)
+            await cluster.sleep(20.0 * (not is_followed))  # Another member becomes a voter.
+
+    run_cluster(scenario, 5, seed=seed, first=0, settings=SETTINGS)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from microos._base.codec import encode_in_order
+from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.machines import MachineRegistry
 from microos._security.access import Actor, Authorizer, on_behalf_of
@@ -36,12 +36,13 @@ class ClientViews:
         access, views = self._access, {}
         for machine in self._machines:
             number = machine.number
-            inputs = machines.changed_at.get(number), access.policy, access.mode, client
+            changes = machines.changed_at.get(number), machine.view_version
+            inputs = changes, access.policy, access.mode, client
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
             with on_behalf_of(client):
-                view = encode_in_order(machine.view(access))
+                view = encode(machine.view(access))
             if (digest := sha256(view).digest()) != self._digests.get(number):
                 self._digests[number], views[number] = digest, view
         return machines.view_chunks(NodeId(client.client), views)

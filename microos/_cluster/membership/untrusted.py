@@ -159,8 +159,13 @@ class UntrustedClient:
             self._saved = credentials
 
     async def _follow_members(self) -> None:
+        search_at = -inf
         while True:
-            source = self._log.followed or self._source or await self._find_member()
+            # A member that was revoked or partitioned reports all others as dead, so don't keep
+            # relying on one that isn't streaming its state.
+            source = self._log.followed or (self._source if self._clock.now() < search_at else None)
+            if source is None:
+                source, search_at = await self._find_member(), self._clock.now() + TIMEOUT
             self._source = None
             if source is not None:
                 with suppress(MicroosError), self._log.until_following_another(source):
