@@ -168,7 +168,8 @@ def test_only_clients_that_may_read_a_document_see_and_veto_proposals() -> None:
     async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
         orders.config.value("shop.limit", int)
         intruder.config.value("shop.limit", bool)
-        cluster[1].config.value("shop.name", str | None)
+        optional: Any = str | None
+        cluster[1].config.value("shop.name", optional)
 
         async def errors(value: Any) -> Any:
             found, missing = await cluster[0].config._check_write(
@@ -374,7 +375,7 @@ def test_messages_reach_and_leave_clients_only_where_the_rules_allow() -> None:
             for topic in ("order.placed", "microos.member.died", "chat"):
                 body = encode((orders.id, [MessageEnvelope(topic, "orders.receive", 7)]))  # type: ignore[arg-type]
                 deadline = kernel.runtime.clock.now() + 5.0
-                await kernel.calls.attempt(member.id, RELAY_ENDPOINT, body, deadline)
+                await kernel.calls.attempt(member._kernel.node_id, RELAY_ENDPOINT, body, deadline)
             await intruder.publish("chat", "hello")
             assert (await anext(seen)).value == "hello"
             assert not handled["orders"]
