@@ -380,6 +380,8 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
 
+_POLICY_EDITS = ("policy.add", "policy.list", "policy.mode", "policy.remove")
+
 _INTERNAL_PREFIX = re.compile(r"microos[.:]")
 """The prefix of microos's internal data. Its config documents are named `microos:NAME`."""
 
@@ -635,7 +637,7 @@ class Authorizer:
             audience = ", ".join(sorted(identity.audience))
             identity, token_error = None, f"the token is restricted to calls to {audience}"
         scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
-        if scopes and ADMIN in scopes and operation.startswith("policy."):
+        if scopes and ADMIN in scopes and operation in _POLICY_EDITS:
             return  # No rule can lock an administrator out of the policy.
         resource, is_enforced = COMMAND + operation, self.mode == "enforce"
         granted = (ADMIN_READ,) if who.kind == "console" else scopes or ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -204,3 +205,55 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
         assert await call("billing.read") == b"null"
 
     run_cluster(scenario, 2, seed=9, settings=SETTINGS, services=services)
+
+
+def test_a_reader_changes_no_schema_and_sees_no_outbox() -> None:
+    @dataclass
+    class Order:
+        items: list[str]
+
+    @dataclass
+    class Miscounted:
+        items: int
+
+    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
+        await orders.db.serve("shop", "sqlite://")
+        await orders.auth.policy.allow("db.*/*", scope="", source="orders")
+        await orders.auth.policy.allow("db.read/*", scope="")
+        await orders.auth.policy.set_mode("enforce")
+        await cluster.sleep(1.0)
+        own = orders.db.table("orders", Order, database="shop")
+        foreign = billing.db.table("orders", Miscounted, database="shop")
+
+        assert await foreign.count() == 0
+        assert await orders.db.tables("shop") == {}
+        await own.put("o-1", Order(["book"]), publish={"order.placed": 1})
+        assert await foreign.count() == 1
+        assert (await orders.db.tables("shop"))["orders"] == {}
+        for name in ("microos_outbox", "MICROOS_OUTBOX"):
+            with pytest.raises(UnauthorizedError):
+                await billing.db.table(name, int, database="shop").search()
+
+    run(scenario, 10)
+
+
+def test_a_running_stream_ends_when_a_rule_denies_it() -> None:
+    service = Service("orders")
+
+    @service.rpc
+    async def follow() -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        operator = cluster[0]
+        await operator.auth.accounts.create("admin", scopes=["microos:admin"])
+        await operator.auth.policy.set_mode("enforce")
+        async with operator.call(follow) as items:
+            assert await anext(items) == 1
+            await operator.auth.policy.deny("orders.follow")
+            with pytest.raises(UnauthorizedError):
+                await anext(items)
+
+    run_cluster(scenario, 2, seed=11, settings=SETTINGS, services=lambda i: [service] * i)

@@ -1,0 +1,775 @@
+"""Every route, against every resource, for every kind of caller.
+
+    resource    bucket, durable bucket, table, topic, dead letters, config, lock, endpoint,
+                trace, log, telemetry, account, built-in documents, backup
+    route       the library on a member, the library on an untrusted client without any checks of
+                its own, the control socket, and HTTP; each with its watches and streams
+    caller      anonymous, without the scope, denied by a rule, allowed
+
+A read is denied if its result doesn't reveal `SECRET`, and a write is denied if it raises
+`UnauthorizedError`. Admin operations enter at `AdminOperation.invoke`, with each transport's own
+`AdminCaller`.
+
+The matrix has to be complete. If you add an admin operation, an endpoint for untrusted clients or a
+state machine command, the test fails until you add a probe that reaches it, or list it below with
+the reason why it needs none.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import product
+from math import inf
+from typing import Any, get_args
+
+import pytest
+
+import microos
+from microos._admin.registry import AdminCaller, AdminOperation, operations
+from microos._base.callbacks import do_nothing
+from microos._base.codec import encode
+from microos._cluster.gateway import TOKEN_MAX_AGE
+from microos._node.node import Node
+from microos._security.access import (
+    ADMIN,
+    ADMIN_READ,
+    PLATFORM_SCOPES,
+    Actor,
+    AuditContext,
+    Authorizer,
+    Identity,
+    Rule,
+    on_behalf_of,
+)
+from microos._telemetry.span import Span
+from microos.auth._machine import AuthMachine
+from microos.auth._messages import (
+    DeleteAccount,
+    RemoveRule,
+    SetPolicyMode,
+    StoredAccount,
+    UpdateAccount,
+)
+from microos.errors import MicroosError, RejectedError, UnauthorizedError
+from microos.event._group_machine import CommitOffsets, DeleteGroup, GroupMachine, JoinGroup
+from microos.http._endpoint import HttpCaller
+from microos.kv._durable import DurableGet, PollDurableChanges
+from microos.kv._durable_machine import DeclareDurableBucket, DurableNames
+from microos.log._recent import recent
+from microos.ring.store import name_of
+from microos.rpc.messages import APPLICATION
+from microos.service import Service
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+SECRET = "s3cret"
+"""Part of the name or the content of everything that the rules protect."""
+
+TRACE = "5" * 32
+OPERATOR, HOLDER, MEMBER, CLIENT = range(4)
+
+DELIVERED: list[object] = []
+
+Probe = Callable[[Any], Any]
+
+
+@dataclass
+class Resource:
+    """The ways to reach one resource."""
+
+    name: str
+    reads: list[Probe] = field(default_factory=list)
+    writes: list[Probe] = field(default_factory=list)
+    """Writes, and reads whose result doesn't contain `SECRET`."""
+    commands: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The arguments of each admin operation that reaches the resource."""
+    is_data: bool = True
+    """Whether data rules protect the resource, as opposed to the scopes of admin operations."""
+
+
+async def first(items: Any) -> Any:
+    """Return the first item of a watch, a subscription or a stream."""
+    async with items as opened:
+        return await anext(opened, None)
+
+
+async def hold(lock: Any) -> None:
+    async with lock:
+        pass
+
+
+async def receive(node: Node) -> Any:
+    async with node.subscribe("news.*") as messages:
+        return await anext(messages)
+
+
+async def send(node: Node) -> Any:
+    """Publish a message, which a node may silently drop, and return what the subscriber saw."""
+    clock = node._kernel.runtime.clock
+    DELIVERED.clear()
+    await node.publish("other", SECRET)
+    await clock.sleep_until(clock.now() + 0.5)
+    return DELIVERED
+
+
+def submit(node: Node, machine: Any, command: object) -> Any:
+    return node._kernel.log.execute(machine, command, timeout=2.0)
+
+
+def request(node: Node, endpoint: str, body: object) -> Any:
+    kernel = node._kernel
+    deadline = kernel.runtime.clock.now() + 2.0
+    return kernel.calls.attempt(kernel.members.with_log()[0], endpoint, encode(body), deadline)
+
+
+async def create_account(node: Node) -> None:
+    await node.auth.accounts.create("temporary")
+    await node.auth.accounts.delete("temporary")
+
+
+async def add_rule(node: Node) -> None:
+    rule = await node.auth.policy.allow("other.endpoint")
+    await node.auth.policy.remove_rule(rule.number)
+
+
+def bucket(name: str, **options: Any) -> Resource:
+    def of(node: Node) -> Any:
+        return node.kv.bucket(name, **options)
+
+    async def keys(node: Node) -> Any:
+        async with of(node).scan() as items:
+            return [item async for item in items]
+
+    key, other = {"bucket": name, "key": SECRET}, {"bucket": name, "key": "other"}
+    return Resource(
+        f"bucket {name}",
+        [
+            lambda node: of(node).get(SECRET),
+            lambda node: of(node).get_many([SECRET]),
+            lambda node: first(of(node).watch(SECRET)),
+            lambda node: node.kv.buckets(),
+            keys,
+        ],
+        [
+            lambda node: of(node).put("other", 1),
+            lambda node: of(node).incr("other"),
+            lambda node: of(node).update("other", lambda value: 2, initial=0),
+            lambda node: of(node).delete("other"),
+        ],
+        {
+            **dict.fromkeys(("kv.get", "kv.watch"), key),
+            **dict.fromkeys(("kv.scan", "kv.keys"), {"bucket": name}),
+            **dict.fromkeys(("kv.list", "kv.summary"), {}),
+            "kv.put": {**other, "value": 1},
+            "kv.incr": other,
+            "kv.delete": other,
+        },
+    )
+
+
+def table(node: Node) -> Any:
+    return node.db.table(SECRET, str, database="shop")
+
+
+TABLE = {"database": "shop", "table": SECRET}
+DEAD = "orders.dlq"
+
+RESOURCES = [
+    bucket(f"{SECRET}-memory"),
+    bucket(f"{SECRET}-durable", durable=True),
+    Resource(
+        "table",
+        [
+            lambda node: table(node).read("id"),
+            lambda node: table(node).search(),
+            lambda node: node.db.tables("shop"),
+        ],
+        [
+            lambda node: table(node).count(),
+            lambda node: table(node).put("other", "", publish={"other": 1}),
+            lambda node: table(node).delete("other"),
+        ],
+        {
+            "db.tables": {"database": "shop"},
+            "db.read": {**TABLE, "id": "id"},
+            **dict.fromkeys(("db.search", "db.page", "db.count"), TABLE),
+            "db.put": {**TABLE, "id": "other", "value": ""},
+            "db.delete": {**TABLE, "id": "other"},
+        },
+    ),
+    Resource(
+        "topic",
+        [
+            lambda node: node.event.search(SECRET),
+            lambda node: node.event.search(),
+            lambda node: node.event.chain("key"),
+            lambda node: first(node.event.topic(SECRET).subscribe(since=1.0)),
+            lambda node: first(node.event.topic("*").subscribe(since=1.0)),
+            lambda node: node.event.groups(),
+            receive,
+            send,
+        ],
+        [
+            lambda node: node.event.topic(SECRET).publish(SECRET),
+        ],
+        {
+            **dict.fromkeys(("event.search", "event.topics", "event.groups"), {}),
+            "event.tail": {"topic": "*", "since": 1.0},
+            "event.chain": {"key": "key"},
+            "subscribe": {"patterns": ["news.*"]},
+            "publish": {"topic": "other", "message": 1},
+            "event.publish": {"topic": "other", "value": 1},
+            "event.batch": {
+                "events": [
+                    {
+                        "topic": "other",
+                        "value": 1,
+                        "key": "",
+                        "id": "",
+                        "content_type": "",
+                        "traceparent": "",
+                        "metadata": {},
+                    }
+                ]
+            },
+        },
+    ),
+    Resource(
+        "dead letters",
+        [lambda node: node.event.search(DEAD), lambda node: node.event.search("*.dlq")],
+        [
+            lambda node: node.event.topic(DEAD).publish(SECRET),
+            lambda node: node.event.retry("orders"),
+        ],
+        {"event.search": {"topic": DEAD}, "event.retry": {"topic": "orders"}},
+    ),
+    Resource(
+        "config",
+        [
+            lambda node: node.config.get(SECRET),
+            lambda node: node.config.read_latest(SECRET),
+            lambda node: node.config.get("password"),
+            lambda node: node.config.history(SECRET),
+            lambda node: node.config.audit(),
+            lambda node: node.config.paths(),
+            lambda node: first(node.config.watch(SECRET)),
+        ],
+        [
+            lambda node: node.config.check("other", {}),
+            lambda node: node.config.set("other", {"field": 1}),
+            lambda node: node.config.set("other.field", 2),
+            lambda node: node.config.set("other.field", 2, secret=True),
+            lambda node: node.config.delete("other"),
+        ],
+        {
+            **dict.fromkeys(("config.list", "config.audit", "config.documents"), {}),
+            **dict.fromkeys(
+                ("config.get", "config.watch", "config.document", "config.sources"),
+                {"path": SECRET},
+            ),
+            "config.history": {"name": SECRET},
+            "config.diff": {"path": SECRET, "first": 1, "second": 2},
+            "config.set": {"path": "other", "value": 1},
+            "config.delete": {"path": "other"},
+            "config.rollback": {"path": SECRET, "version": 2},
+        },
+    ),
+    Resource(
+        "lock",
+        [lambda node: node.sync.owner(SECRET), lambda node: node.sync.owners()],
+        [lambda node: hold(node.sync.lock("other")), lambda node: hold(node.sync.leader("other"))],
+        {"locks": {}, "lock": {"name": "other"}},
+    ),
+    Resource(
+        "endpoint",
+        [
+            lambda node: node.call(microos.remote("shop.price", returns=str)),
+            lambda node: first(node.call(microos.remote("shop.prices", yields=str))),
+        ],
+        commands={"call": {"endpoint": "shop.prices"}, "call.collect": {"endpoint": "shop.price"}},
+    ),
+    Resource(
+        "trace",
+        [
+            lambda node: node.trace.read(TRACE),
+            lambda node: node.trace.search(text=SECRET),
+        ],
+        [
+            lambda node: node.trace.delete("6" * 32),
+            lambda node: node.trace._ids_with_prefix("5555", 1.0),
+        ],
+        {"trace": {"id": TRACE}, "traces": {"text": SECRET}},
+        is_data=False,
+    ),
+    Resource(
+        "log",
+        [lambda node: node.logs.read(text=SECRET)],
+        [lambda node: node.logs.set_level("other", "")],
+        {
+            "logs": {"text": SECRET},
+            "logs.tail": {"text": SECRET, "since": 0},
+            "log.level": {"logger": "other", "level": "default"},
+        },
+        is_data=False,
+    ),
+    Resource(
+        "telemetry",
+        [lambda node: node.monitor.checks(), lambda node: node.monitor.denials()],
+        [
+            lambda node: node.monitor.statistics(),
+            lambda node: node.history.read(),
+            lambda node: node.metrics.cluster("microos_ready"),
+            lambda node: node.call(microos.remote("microos.statistics", returns=Any), node="n0"),
+            lambda node: node.call(microos.remote("microos.describe", returns=Any), node="n0"),
+        ],
+        {"health": {}},
+        is_data=False,
+    ),
+    Resource(
+        "account",
+        [
+            lambda node: node.auth.accounts.list(),
+            lambda node: node.auth.accounts.get(SECRET),
+            lambda node: node.auth.audit(limit=1000),
+        ],
+        [
+            create_account,
+            lambda node: node.auth.rotate(),
+        ],
+        {
+            "account.list": {},
+            "policy.summary": {},
+            "audit": {"limit": 1000},
+            "account.enable": {"name": SECRET},
+        },
+        is_data=False,
+    ),
+    Resource(
+        "built-in documents",
+        writes=[
+            lambda node: node.routes.split("other", {"2": 0.0}),
+            lambda node: node.config.set("routes", {}, namespace="microos"),
+            lambda node: node.event.retention(seconds=1e6),
+        ],
+        commands={"route": {"service": "other", "shares": {}}},
+        is_data=False,
+    ),
+]
+
+MEMBER_METHODS: list[Probe] = [
+    lambda node: node.auth.accounts.update(SECRET, disabled=True),
+    lambda node: node.backup(),
+    lambda node: node.backup(stale=True),
+    lambda node: node.restore(b""),
+    lambda node: node.auth.cluster.create_join_token(),
+    lambda node: node.auth.cluster.revoke_member("n0"),
+    lambda node: node.auth.cluster.rotate_keys(),
+    lambda node: node.auth.cluster.secret(),
+    lambda node: node.kv.force_remove("n0"),
+    lambda node: node.db.deregister("lost"),
+]
+"""Library methods that only a member supports, and that would disturb the cluster if allowed."""
+
+DURABLE_KEY = name_of(f"{SECRET}-durable", SECRET.encode())
+AUDIT = AuditContext(1, "web", "n3")
+RAW_REQUESTS: list[Probe] = [
+    lambda node: submit(node, AuthMachine, DeleteAccount(AUDIT, SECRET)),
+    lambda node: submit(node, AuthMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
+    lambda node: submit(node, AuthMachine, RemoveRule(AUDIT, 1)),
+    lambda node: submit(node, AuthMachine, SetPolicyMode(AUDIT, "off")),
+    lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
+    lambda node: submit(
+        node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
+    ),
+    lambda node: submit(node, GroupMachine, CommitOffsets("readers", 1, 0, ())),
+    lambda node: submit(node, GroupMachine, DeleteGroup("readers")),
+    lambda node: request(node, "microos.event.dead_letter", ["readers", SECRET, 1, 0, 1, ""]),
+    lambda node: request(node, "microos.kv.durable", DurableGet([DURABLE_KEY])),
+    lambda node: request(node, "microos.kv.turn", DURABLE_KEY),
+    lambda node: request(node, "microos.kv.changes", PollDurableChanges(0, [f"{SECRET}-durable"])),
+    lambda node: request(node, "microos.spans", [encode([TRACE]), None]),
+]
+"""Requests that the library wouldn't send for a client with neither scope nor data access."""
+
+SCOPE_ONLY = """
+    account.create account.update account.disable account.delete token.rotate restore backup leave
+    cluster.list cluster.token cluster.revoke cluster.rotate cluster.secret console ring
+    ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
+    policy.mode policy.explain policy.denials services instances changes schema routes explain
+    metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
+    config.validate view.cluster view.overview view.metrics view.changes view.service_map
+    view.services view.service view.nodes view.raft
+""".split()  # noqa: SIM905
+"""Admin operations that return no application data. Only their scope and their rule are checked."""
+
+SELF_AUTHENTICATED = ["account.recover", "token.issue", "token.show", "token.revoke"]
+"""Admin operations whose arguments are a credential."""
+
+OPEN_ENDPOINTS = {
+    "it filters by the rules instead of denying": """
+        db.shop.tables microos.event.groups microos.feed microos.kv.watch
+    """,
+    "the request carries a credential": " ".join(
+        f"microos.auth.{name}"
+        for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
+    ),
+    "the client reports about itself": "microos.auth.report microos.metrics.final microos.traces.keep",
+    "it shares its handler with microos.kv.relay": "microos.kv.forward",
+    "every node needs it": """
+        microos.barrier microos.health microos.members microos.ping microos.probe microos.vacancy
+    """,
+}
+"""The endpoints that never deny an untrusted client in the matrix, by the reason for that."""
+
+OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".split()  # noqa: SIM905
+"""Commands that only affect what belongs to the client's own session, so no rule applies."""
+
+
+def services(number: int) -> list[Service]:
+    if number != HOLDER:
+        return [Service("web")] * (number != OPERATOR)
+    shop = Service("shop")
+
+    @shop.rpc
+    async def price() -> str:
+        return SECRET
+
+    @shop.rpc
+    async def prices() -> AsyncIterator[str]:
+        yield SECRET
+
+    @shop.on("other")
+    async def on_message(value: Any) -> None:
+        DELIVERED.append(value)
+
+    @shop.on(SECRET, group="readers", durable=True)
+    async def on_event(value: str) -> None: ...
+
+    @shop.check
+    async def s3cret() -> None: ...
+
+    return [shop]
+
+
+class Matrix:
+    """A cluster in which every resource holds `SECRET`, and the results of probing it."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.failures: list[str] = []
+        self.denied: set[str] = set()
+        """The gateway endpoints and the commands at which the client has been denied."""
+        self._secrets: dict[str, str] = {}
+
+    async def populate(self) -> None:
+        cluster = self.cluster
+        await form_cluster(cluster, HOLDER, MEMBER)
+        await join_client(cluster, CLIENT, "web")
+        node, holder = cluster[OPERATOR], cluster[HOLDER]
+        await holder.db.serve("shop", "sqlite://")
+        await table(node).put("id", SECRET)
+        await node.kv.bucket(f"{SECRET}-memory").put(SECRET, SECRET)
+        await node.kv.bucket(f"{SECRET}-durable", durable=True).put(SECRET, SECRET)
+        for topic in (SECRET, DEAD):
+            await node.event.topic(topic).publish(SECRET, key="key")
+        for value in ("", SECRET):
+            await node.config.set(SECRET, value)
+        await node.config.set("password", SECRET, secret=True)
+        await node.auth.accounts.create(SECRET)
+        for name, marks in (("ann", []), ("no-data", ["no-data"]), ("no-admin", ["no-admin"])):
+            scopes = [*PLATFORM_SCOPES, "data", *marks]
+            self._secrets[name] = await node.auth.accounts.create(name, scopes=scopes)
+        policy = node.auth.policy
+        await policy.allow("*/*", scope="data")
+        await policy.allow("shop.*", scope="data")
+        await policy.allow("microos.*", scope="")
+        # The dead letters have no rule of their own.
+        for name in (f"{SECRET}*", "other*", "password", "shop.*", "orders", "news.*"):
+            await policy.deny(f"*/{name}", scope="no-data", priority=1)
+        await policy.deny("shop.*", scope="no-data", priority=1)
+        await policy.deny("microos.*", scope="no-admin", priority=1)
+        for each in (node, holder):
+            each._kernel.access.own = await self.identity("ann", PLATFORM_SCOPES + ("data",))
+        await policy.set_mode("enforce")
+
+        for each in (node, holder, cluster[MEMBER]):
+            self._record_denials(each)
+        access: Any = cluster[CLIENT]._kernel.access
+        access.require = access.require_scope = access.reject = do_nothing
+        access.may_see = access.has_scope = lambda *_: True
+
+        recent.add(
+            logging.makeLogRecord({"msg": SECRET, "levelno": logging.ERROR, "levelname": "ERROR"})
+        )
+        span = Span(
+            TRACE, "1" * 16, "span", SECRET, "n0", "", node._kernel.runtime.clock.wall(), 1.0
+        )
+        holder.trace._schedule(TRACE, [span])
+        cluster.start_soon(self._keep_busy)
+        await cluster.sleep(5.0)
+
+    async def _keep_busy(self) -> None:
+        node = self.cluster[OPERATOR]
+        async with node.sync.lock(SECRET):
+            while True:
+                await node.publish("news.today", SECRET)
+                await self.cluster.sleep(0.5)
+
+    def _record_denials(self, node: Node) -> None:
+        entrance: ContextVar[str] = ContextVar("entrance", default="")
+
+        def observe(original: Any, denial: object) -> None:
+            self.denied.add(entrance.get())
+            original(denial)
+
+        async def handle(endpoint: str, handler: Any, call: Any) -> Any:
+            before = entrance.set(endpoint)
+            try:
+                return await handler(call)
+            finally:
+                entrance.reset(before)
+
+        def authorize(original: Any, command: object, access: object) -> None:
+            try:
+                original(command, access)
+            except UnauthorizedError:
+                self.denied.add(type(command).__name__)
+                raise
+
+        access = node._kernel.access
+        access._observe = partial(observe, access._observe)
+        handlers = node._kernel.calls.untrusted_handlers
+        handlers |= {name: partial(handle, name, each) for name, each in handlers.items()}
+        machine: Any
+        for machine in node._kernel.machines.all:
+            machine.authorize = partial(authorize, machine.authorize)
+
+    async def identity(self, name: str, scopes: Iterable[str], **options: Any) -> Identity:
+        auth = self.cluster[HOLDER].auth
+        token = await auth.issue(name, self._secrets[name], scopes=[*scopes], ttl=3600, **options)
+        return await auth.verify(token.access_token)
+
+    async def callers(self, *, for_data: bool) -> dict[str, Identity | None]:
+        everything = (*PLATFORM_SCOPES, "data")
+        unrelated = ("data", "microos:kv:write", "microos:config:write", "microos:config:read")
+        return {
+            "anonymous": None,
+            "without the scope": await self.identity("ann", [ADMIN] if for_data else unrelated),
+            # The token doesn't even grant the scope that the rule denies.
+            "denied": await self.identity("no-data" if for_data else "no-admin", everything),
+            "allowed": await self.identity("ann", everything),
+        }
+
+    async def become(self, number: int, identity: Identity | None) -> Node:
+        """Give a node a service account, and return the node."""
+        node = self.cluster[number]
+        node._kernel.access.own = identity
+        await self.cluster.sleep(TOKEN_MAX_AGE)
+        await node._kernel.log.barrier(timeout=5.0)
+        return node
+
+    def admin(self, kind: type[AdminCaller], identity: Identity | None) -> AdminCaller:
+        node, token = self.cluster[MEMBER], identity.token if identity else ""
+        return kind(node, node._kernel.runtime.clock, node._kernel.access, 5.0, token)
+
+    async def expect(
+        self, what: str, probe: Callable[[], Any], *, allowed: bool, reveals: bool
+    ) -> None:
+        """Record a failure unless `probe` has the expected outcome."""
+        clock, result = self.cluster[OPERATOR]._kernel.runtime.clock, None
+        # Only a read can be denied silently. For a write, anything else is wrong either way.
+        is_allowed, outcome = not (allowed or reveals), "timed out"
+        try:
+            with clock.timeout_at(clock.now() + 3.0):
+                result = probe()
+                result = await result if inspect.isawaitable(result) else result
+                is_allowed, outcome = SECRET in repr(result) or not reveals, repr(result)
+        except MicroosError as error:
+            outcome = repr(error)
+            is_allowed = is_allowed and not isinstance(error, UnauthorizedError)
+        if is_allowed != allowed:
+            self.failures.append(f"{what}: {outcome[:200]}")
+
+    async def probe_library(self, number: int, route: str) -> None:
+        for for_data in (True, False):
+            for kind, identity in (await self.callers(for_data=for_data)).items():
+                node = await self.become(number, identity)
+                probes = [
+                    (resource.name, each, each in resource.reads)
+                    for resource in RESOURCES
+                    for each in (*resource.reads, *resource.writes)
+                    if resource.is_data == for_data
+                ]
+                if not for_data and kind != "denied":  # No rule locks an administrator out.
+                    probes.append(("policy", add_rule, False))
+                if not for_data and kind != "allowed" and number == MEMBER:
+                    probes += [("cluster", each, False) for each in MEMBER_METHODS]
+                if kind == "anonymous" and number == CLIENT:
+                    probes += [("requests", each, False) for each in RAW_REQUESTS]
+                for name, each, reveals in probes:
+                    await self.expect(
+                        f"{route}, {kind}, {name} (line {each.__code__.co_firstlineno})",
+                        partial(each, node),
+                        allowed=kind == "allowed",
+                        reveals=reveals,
+                    )
+
+    async def probe_commands(self) -> None:
+        # The node's own service may do anything, which its admin callers must not inherit.
+        await self.become(MEMBER, (await self.callers(for_data=True))["allowed"])
+        for resource in RESOURCES:
+            callers = await self.callers(for_data=resource.is_data)
+            for name, arguments in resource.commands.items():
+                operation = operations()[name]
+                reveals = name.startswith("call") or operation.scope.endswith(":read")
+                for transport, (kind, identity) in product(transports(operation), callers.items()):
+                    if transport is HttpCaller and identity is None:
+                        # Without an account's token, only the node's token gets this far.
+                        identity = Identity("", frozenset(), token="forged")
+                    await self.expect(
+                        f"{transport.__name__}, {kind}, {name}",
+                        partial(invoke, operation, self.admin(transport, identity), arguments),
+                        allowed=kind == "allowed",
+                        reveals=reveals and name != "db.count",
+                    )
+
+    async def probe_scopes(self) -> None:
+        """Check every admin operation against its scope, and against a rule for it alone."""
+        node = self.cluster[MEMBER]
+        access, rules = node._kernel.access, node._kernel.access.policy.rules
+        restricted = await self.identity("ann", [ADMIN], audience=["web", "shop"])
+
+        async def check(
+            what: str, each: AdminOperation, who: Identity | None, allowed: bool
+        ) -> None:
+            for transport in transports(each):
+                if not (each.anonymous and transport is AdminCaller):
+                    authorize = partial(self.admin(transport, who).authorize, each, {})
+                    case = f"{transport.__name__}, {what}, {each.name}"
+                    await self.expect(case, authorize, allowed=allowed, reveals=False)
+
+        for each in (each for each in operations().values() if each.scope):
+            needs = [each, *map(operations().__getitem__, each.includes)]
+            sufficient = {each.scope, ADMIN, *[ADMIN_READ] * each.scope.endswith(":read")}
+            exact = await self.identity("ann", {other.scope for other in needs})
+            await check("its scope", each, exact, True)
+            await check("an audience", each, restricted, False)
+            await check(
+                "others", each, await self.identity("ann", {*PLATFORM_SCOPES} - sufficient), False
+            )
+            for other in needs if each.scope != ADMIN else ():
+                access.replace(
+                    [*rules, Rule(f"microos.{other.resource}", False, "", priority=9)], "enforce"
+                )
+                await check(f"a rule for {other.resource}", each, exact, False)
+                await check(f"the node's token and a rule for {other.resource}", each, None, False)
+                access.replace(rules, "enforce")
+
+    async def probe_internal_endpoints(self) -> None:
+        """Call everything that isn't a service's endpoint, with every right there is."""
+        allowed = (await self.callers(for_data=True))["allowed"]
+        holder = self.cluster[HOLDER]._kernel
+        calls = holder.calls
+        served = {*calls._handlers, *calls._inline, *calls.untrusted_handlers}
+        ordinary = {
+            "shop.price",
+            "shop.prices",
+            "microos.health",
+            "microos.statistics",
+            "microos.describe",
+        }
+        for number in (MEMBER, CLIENT):
+            node = await self.become(number, allowed)
+            kernel = node._kernel
+            send = partial(kernel.calls.attempt, holder.node_id)
+            for endpoint in sorted(served - ordinary):
+                with pytest.raises(UnauthorizedError, match="is internal"):
+                    await send(endpoint, b"", kernel.runtime.clock.now() + 5.0, flags=APPLICATION)
+            for endpoint in ("shop.on_message", "shop.on_event", f"shop.{SECRET}"):
+                with pytest.raises(RejectedError, match="is not registered"):
+                    await send(endpoint, encode([1]), kernel.runtime.clock.now() + 5.0)
+            for endpoint in ("db.shop.tables", "microos.checks"):
+                with pytest.raises(UnauthorizedError, match="is internal"):
+                    await node.call(microos.remote(endpoint, returns=Any), node="n1")
+                for name, transport in (("call", AdminCaller), ("call.collect", HttpCaller)):
+                    with pytest.raises(UnauthorizedError, match="is internal"):
+                        await invoke(
+                            operations()[name],
+                            self.admin(transport, allowed),
+                            {"endpoint": endpoint},
+                        )
+
+    async def unlisted(self) -> set[str]:
+        """Return whatever a caller can reach that has neither a probe nor a reason to lack one."""
+        kernel = self.cluster[HOLDER]._kernel
+        found = {*operations()} - {*SCOPE_ONLY, *SELF_AUTHENTICATED}
+        found -= {name for resource in RESOURCES for name in resource.commands}
+        found |= {name for name, each in operations().items() if not each.scope} - {
+            *SELF_AUTHENTICATED
+        }
+        for node in self.cluster.nodes:
+            found |= node._kernel.calls.untrusted_handlers.keys()
+        found -= {name for names in OPEN_ENDPOINTS.values() for name in names.split()}
+        admin = Actor(await self.identity("ann", [ADMIN, "data"]), "web", self.cluster[CLIENT].id)
+        found -= self.denied
+        probed = {*self.denied, *OWN_SESSION_COMMANDS}
+        with on_behalf_of(admin):
+            for machine in kernel.machines.all:
+                commands = get_args(vars(type(machine))["__orig_bases__"][0])[0]
+                for kind in get_args(commands) or [commands]:
+                    if kind.__name__ not in probed and not is_for_members(
+                        machine, kind, kernel.access
+                    ):
+                        found.add(kind.__name__)
+        return found
+
+
+def is_for_members(machine: Any, command: Any, access: Authorizer) -> bool:
+    """Return whether a type of command is denied to every client, whatever it contains."""
+    try:
+        machine.authorize(command(*[None] * len(command.__struct_fields__)), access)
+    except Exception as error:
+        return "only members may submit it" in str(error)
+    return False
+
+
+def transports(operation: AdminOperation) -> list[type[AdminCaller]]:
+    return [AdminCaller, HttpCaller] if operation.http else [AdminCaller]
+
+
+async def invoke(operation: AdminOperation, caller: AdminCaller, arguments: Any) -> Any:
+    """Run an operation, and return its result or the items that it streams within a second."""
+    items: list[Any] = []
+
+    async def collect(item: Any) -> None:
+        items.append(item)
+
+    caller.send = collect
+    with caller.clock.timeout_at(caller.clock.now() + (1.0 if operation.is_stream else inf)):
+        items.append(await operation.invoke(caller, arguments))
+    return items
+
+
+def test_every_route_to_every_resource_applies_the_same_rules() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        matrix = Matrix(cluster)
+        await matrix.populate()
+
+        await matrix.probe_library(MEMBER, "member")
+        await matrix.probe_library(CLIENT, "client")
+        await matrix.probe_commands()
+        await matrix.probe_scopes()
+        await matrix.probe_internal_endpoints()
+
+        assert not matrix.failures, "\n".join(matrix.failures)
+        assert not (unlisted := await matrix.unlisted()), " ".join(sorted(unlisted))
+
+    run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0, within=1800.0)

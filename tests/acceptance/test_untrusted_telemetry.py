@@ -1,0 +1,115 @@
+"""The logs, metrics, checks and spans of clients that joined with a token."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from microos._admin.registry import AdminCaller, operations
+from microos._base import limits
+from microos._base.codec import encode, encode_in_order
+from microos._base.types import BootId
+from microos._cluster.calls.incoming import IncomingCall
+from microos._security.access import ADMIN, ADMIN_READ
+from microos.errors import UnauthorizedError
+from microos.metrics._metrics import METRICS, MetricReport
+from microos.service import Service
+from microos.settings import AuthSettings
+from microos.trace._traces import KEEP
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+
+def services(number: int) -> list[Service]:
+    web = Service("web")
+
+    @web.check
+    async def disk() -> None: ...
+
+    return [web] * (number == 1)
+
+
+async def start(cluster: Cluster) -> None:
+    """Start a member, a client without an account, and a client that may read everything."""
+    await form_cluster(cluster)
+    secret = await cluster[0].auth.accounts.create("reader", scopes=[ADMIN_READ])
+    await join_client(cluster, 1, "web")
+    await join_client(cluster, 2, auth=AuthSettings(client_id="reader", client_secret=secret))
+    await cluster.sleep(2.0)
+
+
+def test_clients_report_to_authorized_readers_without_seeing_their_tokens() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        member, web, reader = cluster.nodes
+        handlers, tokens = web._kernel.calls._handlers, set()
+
+        def spy(handler: Any) -> Any:
+            return lambda call: tokens.add(call.token) or handler(call)
+
+        handlers |= {name: spy(handler) for name, handler in handlers.items()}
+        secret = await member.auth.accounts.create("root", scopes=[ADMIN])
+        token = (await member.auth.issue("root", secret)).access_token
+
+        with pytest.raises(UnauthorizedError):
+            await web.logs.read()  # The policy is off, but a client always needs the scope.
+        await member.auth.policy.set_mode("enforce")
+        for node in (member, reader):
+            assert not (await node.logs.read()).missing
+            assert not (await node.history.read()).missing
+            assert len((await node.monitor.statistics()).nodes) == 3
+            assert [each.node for each in (await node.monitor.checks()).checks] == [web.name]
+            assert (await node.metrics.cluster("microos_ready")).value == 3
+        caller = AdminCaller(member, member._kernel.runtime.clock, member._kernel.access, 5, token)
+        assert not (await operations()["logs"].invoke(caller, {})).missing
+        assert tokens == {""}
+
+    run_cluster(scenario, 3, settings=SETTINGS, services=services, first=0)
+
+
+def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        member, web, reader = cluster.nodes
+        kernel, ids = web._kernel, []
+        for node in (member, web):
+            with (
+                pytest.raises(KeyError),
+                node._kernel.telemetry.recorder.span("span", "job") as span,
+            ):
+                raise KeyError
+            ids.append(span._trace.id.hex())
+        await cluster.sleep(4.0)
+        theirs, own = [await member.trace._bucket.get(id) or [] for id in ids]
+        assert [(each.node, each.service) for each in own] == [(web.name, "web")]
+
+        forged = [
+            replace(theirs[0], id=f"{number:016x}", service="payments", time=0.0)
+            for number in range(limits.TRACE_SPANS_MAX - 1)
+        ]
+        body = encode({ids[0]: [replace(theirs[0], name="forged"), *forged]})
+        await kernel.calls.attempt(
+            member._kernel.node_id, KEEP, body, kernel.runtime.clock.now() + 5
+        )
+        await cluster.sleep(4.0)
+
+        stored = await member.trace._bucket.get(ids[0]) or []
+        assert [each for each in stored if each.node != web.name] == theirs
+        assert {each.service for each in stored} == {""}
+        assert theirs[0] in (await reader.trace.read(ids[0])).spans
+
+        async def inflate(call: IncomingCall) -> bytes:
+            family = member.metrics._report("microos_events").family
+            return encode_in_order(MetricReport("other", BootId(7), family, {BootId(9): family}))
+
+        kernel.calls._handlers[METRICS] = inflate
+        await member.metrics.cluster("microos_events")
+        assert [*member.metrics._counters] == ["microos_events"]
+        assert {*member.metrics._counters["microos_events"]} <= {m.boot for m in member.members()}
+
+    run_cluster(scenario, 3, settings=SETTINGS, services=services, first=0)
