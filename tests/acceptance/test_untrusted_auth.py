@@ -157,7 +157,7 @@ def test_a_client_administers_only_with_the_scope() -> None:
 
         own, other = AuditContext(0, "web", "n3"), AuditContext(0, "ann", "n3")
         code = AuthorizationCode(bytes(32), "web", "ann", (), REDIRECT, "")
-        internal = [
+        internal: list[AuthCommand] = [
             AddSigningKey(own, SigningKey("mine", bytes(64), b""), "", invalidates=True),
             IssueCode(own, code),
             RevokeAccess(own, "token"),
@@ -179,12 +179,12 @@ def test_a_client_administers_only_with_the_scope() -> None:
         await client.auth.rotate(invalidate=True)
         await becomes_invalid(cluster, cluster.nodes, token.access_token, 1.0)
         await cluster.sleep(1.0)
-        own = await client.auth.token()
-        assert await is_valid(member, own)
+        renewed = await client.auth.token()
+        assert await is_valid(member, renewed)
 
         # Revoking a member ends the signing key on the client too.
         await member.auth.cluster.revoke_member(cluster[2].id)
-        await becomes_invalid(cluster, [member, client], own, 1.0)
+        await becomes_invalid(cluster, [member, client], renewed, 1.0)
         await cluster.sleep(1.0)
         assert await is_valid(member, await client.auth.token())
 

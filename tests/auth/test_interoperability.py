@@ -35,7 +35,7 @@ def with_authlib(token: str, keys: dict[str, Any]) -> Any:
     # Authlib's validator for resource servers also checks the profile of RFC 9068.
     from authlib.oauth2.rfc9068 import JWTBearerTokenValidator
 
-    validator = JWTBearerTokenValidator(ISSUER, "orders")
+    validator: Any = JWTBearerTokenValidator(ISSUER, "orders")
     validator.get_jwks = lambda: keys
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -45,7 +45,7 @@ def with_authlib(token: str, keys: dict[str, Any]) -> Any:
 
 
 def with_jsonwebtoken(token: str, keys: dict[str, Any]) -> Any:
-    arguments = [npm_package("jsonwebtoken"), token, json.dumps(keys), ISSUER]
+    arguments = [str(npm_package("jsonwebtoken")), token, json.dumps(keys), ISSUER]
     return json.loads(subprocess.check_output([program("node"), "-e", NODE_SCRIPT, *arguments]))
 
 

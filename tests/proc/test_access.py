@@ -170,11 +170,13 @@ def test_commands_manage_accounts_tokens_and_rules(microos: Microos) -> None:
     assert microos("account recover ann --yes", secret=wrong).startswith("5 ")
     new = microos("account recover ann --yes", secret=SECRET)
     ann = microos("token issue ann", new)
-    changes = json.loads(microos("audit --json", token=ann))
+    records = json.loads(microos("audit --json", token=ann))
+    assert ("reject token", "revoked") in {(each["action"], each["target"]) for each in records}
+    changes = [each for each in records if each["action"] != "reject token"]
     assert [(change["actor"], change["action"], change["target"]) for change in changes[:4]] == [
         ("(cluster secret)", "change account", "ann"),
         ("ann", "revoke token", "ann"),
         ("ann", "change account", "billing"),
         ("ann", "set config", "limits"),
     ]
-    assert not any(text in str(changes) for text in (secret, new, "horse", ann, billing))
+    assert not any(text in str(records) for text in (secret, new, "horse", ann, billing))
