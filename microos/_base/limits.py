@@ -459,6 +459,9 @@ It would take 64 saturated links to reach this limit.
 KV_CLIENT_OPERATIONS_MAX = 16_384
 """The maximum number of operations that an owner runs for the untrusted clients of one machine."""
 
+KV_DELEGATED_MAX = 16
+"""The maximum number of gets or puts in one request from an untrusted client."""
+
 KV_CLIENT_WATCHED_BUCKETS_MAX = 1024
 """The number of buckets in an untrusted client's change stream. Keys in others are polled."""
 
@@ -657,7 +660,7 @@ assert RPC_METADATA_MAX < RPC_FRAME_MAX - RPC_CHUNK
 assert 4 * KV_OPERATIONS_MAX * KV_OPERATION_BYTES <= KV_BACKLOG_BYTES
 assert RING_SLOTS & RING_SLOTS - 1 == 0
 assert RING_SLOTS * RING_REPLICAS * 2 < 1 << 16
-assert KV_VALUE_MAX + KV_NAME_MAX + KIB < RPC_BODY_MAX
+assert KV_DELEGATED_MAX * (KV_VALUE_MAX + KV_NAME_MAX + KIB) < RPC_BODY_MAX
 assert KV_PAGE_BYTES + KV_PAGE_NAMES * (KV_NAME_MAX + 64) < RPC_BODY_MAX
 assert 3 * RPC_BODY_MAX < RPC_REASSEMBLY_MAX < RPC_REASSEMBLY_TOTAL
 assert 4 * (HANDLER_ERROR_LENGTH + TRACEBACK_LENGTH) < RPC_FRAME_MAX

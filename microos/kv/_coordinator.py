@@ -175,18 +175,6 @@ class StoreCoordinator:
             finally:
                 self.capacity.release(units)
 
-    async def run_for_client(self, begin: BeginOperation) -> object:
-        """Like `run`, but for an untrusted client, which records the operation's span itself."""
-        core = self._running_core()
-        number = begin(core, self._scheduler.now())
-        waiter = self._waiting[number] = self._scheduler.waiter()
-        if len(self._waiting) < BATCH_THRESHOLD or core.has_results:
-            self._pump(core)
-        elif not self._is_flush_scheduled:
-            self._is_flush_scheduled = True
-            self._scheduler.call_soon(self._flush)
-        return await waiter.wait(partial(self._cancel, core, number))
-
     async def run_all(
         self, name: str, begin: Sequence[BeginOperation], deadline: float, size: int = 0
     ) -> list[object]:
@@ -196,31 +184,37 @@ class StoreCoordinator:
             Each operation's result or `MicroosError`, in order.
         """
         units = len(begin) + size // limits.KV_OPERATION_BYTES
-        waiters: list[Waiter[object]] = [self._scheduler.waiter() for _ in begin]
-        numbers: list[int] = []
         with self.recorder.span("store", name, durations=self.durations):
             try:
                 await self.capacity.acquire(deadline, units)
             except OverloadedError as error:
                 return [error] * len(begin)
             try:
-                core = self._running_core()
-                for begin_one, waiter in zip(begin, waiters, strict=True):
-                    try:
-                        numbers.append(begin_one(core, self._scheduler.now()))
-                        self._waiting[numbers[-1]] = waiter
-                    except MicroosError as error:
-                        waiter.settle(error)
-                self._pump(core)
-                for waiter in waiters:
-                    if not waiter.is_settled or waiter is waiters[-1]:
-                        with suppress(MicroosError):
-                            await waiter.wait(do_nothing)
-                return [waiter.result for waiter in waiters]
+                return await self.execute(begin)
             finally:
                 self.capacity.release(units)
-                for number in numbers:
-                    self._cancel(core, number)
+
+    async def execute(self, begin: Sequence[BeginOperation]) -> list[object]:
+        """Like `run_all`, but record no span, and leave it to the caller to limit concurrency."""
+        waiters: list[Waiter[object]] = [self._scheduler.waiter() for _ in begin]
+        numbers: list[int] = []
+        core = self._running_core()
+        try:
+            for begin_one, waiter in zip(begin, waiters, strict=True):
+                try:
+                    numbers.append(begin_one(core, self._scheduler.now()))
+                    self._waiting[numbers[-1]] = waiter
+                except MicroosError as error:
+                    waiter.settle(error)
+            self._pump(core)
+            for waiter in waiters:
+                if not waiter.is_settled or waiter is waiters[-1]:
+                    with suppress(MicroosError):
+                        await waiter.wait(do_nothing)
+            return [waiter.result for waiter in waiters]
+        finally:
+            for number in numbers:
+                self._cancel(core, number)
 
     def _cancel(self, core: StoreCore, number: int) -> None:
         if self._waiting.pop(number, None) is not None:

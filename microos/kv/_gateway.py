@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -55,7 +55,9 @@ from microos.ring.messages import (
     DelegatedGet,
     DelegatedGetMany,
     DelegatedPut,
+    DelegatedResult,
     DelegatedScan,
+    DelegatedWork,
     DelegateRequest,
     DelegateResponse,
     ForwardToCoordinator,
@@ -112,10 +114,10 @@ class StoreGateway:
             raise durable_bucket_error(bucket)
         return _slot_of(name)
 
-    def _admit(self, call: IncomingCall) -> Callable[[], None]:
-        """Count an operation against its machine's limit, and return the function that ends it."""
+    def _admit(self, call: IncomingCall, count: int = 1) -> Callable[[], None]:
+        """Count operations against their machine's limit, and return a function that ends them."""
         load, machine = self._load, registered_id(call.caller)
-        units = 1 + len(call.body) // limits.KV_OPERATION_BYTES
+        units = count + len(call.body) // limits.KV_OPERATION_BYTES
         if load.get(machine, 0) >= limits.KV_CLIENT_OPERATIONS_MAX:
             raise OverloadedError(
                 "too many of this machine's store operations are in flight; reduce concurrency"
@@ -132,24 +134,40 @@ class StoreGateway:
 
     async def _delegate(self, request: DelegateRequest, call: IncomingCall) -> bytes:
         deadline = self._driver.deadline_after(min(request.budget_ms, BUDGET_MAX_MS) / 1000.0)
-        release = self._admit(call)
+        if len(request.work) > 1 and not all(
+            isinstance(work, DelegatedGet | DelegatedPut) for work in request.work
+        ):
+            raise RemoteProtocolError("only gets and puts can be batched")
+        release, first = self._admit(call, len(request.work)), request.work[0]
         try:
-            if isinstance(request.work, DelegatedScan) and not request.work.prefix:
-                buckets = await find_buckets(self._driver, self._access, deadline)
-                result: object = ScanPage([name_of(bucket, b"") for bucket in buckets], True)
+            if isinstance(first, DelegatedScan) and not first.prefix:
+                results = [await self._list_buckets(deadline)]
             else:
-                begin = self._authorize(request, deadline)
+                begin = [self._authorize(work, request, deadline) for work in request.work]
                 with on_behalf_of(None):
-                    result = await self._driver.run_for_client(begin)
-        except MicroosError as error:
-            return encode(_failure(DelegateResponse, ReplicaCode.OK, error))
+                    results = await self._driver.execute(begin)
         finally:
             release()
-        return encode(_response_for(result))
+        return encode(DelegateResponse(ReplicaCode.OK, 0, 0, tuple(map(_pack, results))))
 
-    def _authorize(self, request: DelegateRequest, deadline: float) -> BeginOperation:
-        options: Any = {"consistency_one": request.consistency_one, "deadline": deadline}
-        match request.work:
+    async def _list_buckets(self, deadline: float) -> object:
+        try:
+            buckets = await find_buckets(self._driver, self._access, deadline)
+        except MicroosError as error:
+            return error
+        return ScanPage([name_of(bucket, b"") for bucket in buckets], True)
+
+    def _authorize(
+        self, work: DelegatedWork, request: DelegateRequest, deadline: float
+    ) -> BeginOperation:
+        """Return the function that starts an operation, or that raises its denial."""
+        try:
+            return self._starter(work, consistency_one=request.consistency_one, deadline=deadline)
+        except MicroosError as error:
+            return partial(_raise, error)
+
+    def _starter(self, work: DelegatedWork, **options: Any) -> BeginOperation:
+        match work:
             case DelegatedGet(name):
                 slot = self._require(name, "kv.read")
                 return lambda core, now: core.get(slot, name, now=now, **options)
@@ -162,7 +180,9 @@ class StoreGateway:
                 return lambda core, now: core.put(slot, name, value, now=now, **options)
             case DelegatedScan(prefix, after):
                 self._access.require("kv.read", bucket_of(prefix, is_prefix=True))
-                return lambda core, now: core.scan(prefix, after, deadline=deadline, now=now)
+                return lambda core, now: core.scan(
+                    prefix, after, deadline=options["deadline"], now=now
+                )
 
     # Conditional writes, updates and increments.
 
@@ -175,7 +195,8 @@ class StoreGateway:
         try:
             slot = self._require(inner.name, "kv.write", *(() if is_blind else ("kv.read",)))
         except MicroosError as error:
-            return encode(_failure(CoordinateResponse, ReplicaCode.DENIED, error))
+            failure = public_error_name(error), error.reason, str(error)
+            return encode(CoordinateResponse(ReplicaCode.DENIED, 0, 0, b"", *failure))
         if inner.id is None:
             raise RemoteProtocolError("the request has no ID")
         # Each of the client's data paths numbers its requests separately. Hashing the caller into
@@ -272,23 +293,24 @@ def _conditional_entry(entry: bytes) -> bytes:
     return pack_entry(NO_VERSION, expiry=expiry_of(entry), flags=flags, value=entry[HEADER_SIZE:])
 
 
-def _failure(kind: type[CoordinateResponse], code: int, error: MicroosError) -> CoordinateResponse:
-    return kind(code, 0, 0, b"", public_error_name(error), error.reason, str(error))
+def _raise(error: MicroosError, core: StoreCore, now: float) -> NoReturn:
+    raise error
 
 
-def _response_for(result: object) -> DelegateResponse:
-    respond = partial(DelegateResponse, ReplicaCode.OK, 0, 0)
+def _pack(result: object) -> DelegatedResult:
+    if result is None or isinstance(result, bytes):
+        return DelegatedResult(entry=result)
     if isinstance(result, int):
-        return respond(version=result.to_bytes(VERSION_SIZE, "big"))
+        return DelegatedResult(result.to_bytes(VERSION_SIZE, "big"))
+    if isinstance(result, MicroosError):
+        return DelegatedResult(error=(public_error_name(result), str(result), result.reason))
     if isinstance(result, ScanPage):
-        names = tuple(result.names[: limits.KV_BULK_KEYS])
-        return respond(names=names, is_last=result.is_last and len(names) == len(result.names))
-    if isinstance(result, list):
-        entries: list[bytes | bool | None] = []
-        size = 0
-        for entry in result:
-            size += len(entry) if isinstance(entry, bytes) else 0
-            entries.append(False if entry is UNDECIDED or size > limits.KV_BULK_BYTES else entry)
-        return respond(entries=tuple(entries))
-    assert result is None or isinstance(result, bytes)
-    return respond(entry=result)
+        names = result.names[: limits.KV_BULK_KEYS]
+        return DelegatedResult(page=(names, result.is_last and len(names) == len(result.names)))
+    assert isinstance(result, list)
+    entries: list[bytes | bool | None] = []
+    size = 0
+    for entry in result:
+        size += len(entry) if isinstance(entry, bytes) else 0
+        entries.append(False if entry is UNDECIDED or size > limits.KV_BULK_BYTES else entry)
+    return DelegatedResult(entries=tuple(entries))

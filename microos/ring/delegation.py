@@ -15,15 +15,18 @@ Invariants:
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from math import inf
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from msgspec import field
+from msgspec.structs import replace
 
+from microos._base import limits
 from microos._base.exceptions import error_from_name
 from microos._base.types import NodeId, Version
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
-from microos.ring.core import StoreCore
+from microos.ring.core import SendRingRequest, StoreCore, StoreEffects
 from microos.ring.entry import version_to_int
 from microos.ring.get import UNDECIDED
 from microos.ring.messages import (
@@ -31,10 +34,12 @@ from microos.ring.messages import (
     DelegatedGet,
     DelegatedGetMany,
     DelegatedPut,
+    DelegatedResult,
     DelegatedScan,
     DelegatedWork,
     DelegateRequest,
     DelegateResponse,
+    ReplicaCode,
     RingRequest,
 )
 from microos.ring.operation import RingOperation
@@ -48,6 +53,9 @@ SLOW_AFTER = 0.25
 
 PROBE_AFTER = 5.0
 """Seconds after which reads try an avoided owner again. Writes wait until it has responded."""
+
+DEADLINE_SPREAD = 0.05
+"""The maximum number of seconds between the deadlines of the operations in one batch."""
 
 
 class DelegatedOperation(RingOperation, eq=False, kw_only=True):
@@ -96,14 +104,15 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
         # Let the owner give up first, so that it can report that nothing was written.
         left = max(0.0, self.deadline - self.context.now)
         budget_ms = int((left - min(left / 4, SLOW_AFTER)) * 1000.0)
-        return DelegateRequest(0, 0, 0, self.work, self.consistency_one, budget_ms)
+        return DelegateRequest(0, 0, 0, (self.work,), self.consistency_one, budget_ms)
 
     def _on_response(self, owner: ReplicaOwner, response: DelegateResponse, now: float) -> None:
         self.links.failed_at.pop(owner.node_id, None)
-        if not response.error:
-            self.context.finish(self, self._result_of(response))
+        result = response.results[0]
+        if result.error is None:
+            self.context.finish(self, self._unpack(result))
             return
-        error = error_from_name(response.error, response.message, response.reason)
+        error = error_from_name(*result.error)
         if isinstance(error, UnavailableError):
             self._error = error
         if isinstance(error, UnavailableError | UncertainError):
@@ -111,17 +120,17 @@ class DelegatedOperation(RingOperation, eq=False, kw_only=True):
         else:
             self.context.finish(self, error)
 
-    def _result_of(self, response: DelegateResponse) -> object:
+    def _unpack(self, result: DelegatedResult) -> object:
         match self.work:
             case DelegatedGet():
-                return response.entry and self._from_wire(response.entry)
+                return result.entry and self._from_wire(result.entry)
             case DelegatedGetMany(names):
-                entries = (*response.entries, *[False] * len(names))[: len(names)]
+                entries = (*result.entries, *[False] * len(names))[: len(names)]
                 return [UNDECIDED if isinstance(entry, bool) else entry for entry in entries]
             case DelegatedScan():
-                return ScanPage(list(response.names), response.is_last)
+                return ScanPage(*result.page or ([], True))
             case DelegatedPut():
-                return version_to_int(response.version)
+                return version_to_int(result.version)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         self._outstanding.pop(owner, None)
@@ -167,6 +176,8 @@ class DelegatingStoreCore(StoreCore):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._transit = _UnsynchronizedTransitClock(self.stamps, self.now)
+        self._batches: dict[int, list[int]] = {}
+        """The tokens of all the requests that were merged into the one with a given token."""
 
     def put(
         self,
@@ -214,6 +225,52 @@ class DelegatingStoreCore(StoreCore):
             )
         )
         return number
+
+    def take(self) -> StoreEffects:
+        """Like `StoreCore.take`, but merge gets and puts into batches."""
+        effects = super().take()
+        if len(effects.requests) < 2:
+            return effects
+        groups: dict[object, list[SendRingRequest]] = {}
+        for send in effects.requests:
+            groups.setdefault(self._batch_key(send), []).append(send)
+        size = limits.KV_DELEGATED_MAX
+        batches = [
+            sends[n : n + size] for sends in groups.values() for n in range(0, len(sends), size)
+        ]
+        return replace(effects, requests=tuple(map(self._merge, batches)))
+
+    def _batch_key(self, send: SendRingRequest) -> object:
+        operation = self._outstanding[send.token][0]
+        if not isinstance(operation, DelegatedOperation) or not isinstance(
+            operation.work, DelegatedGet | DelegatedPut
+        ):
+            return send.token
+        # A batch takes as long as its slowest operation, so all of them need the same replicas.
+        replicas = frozenset(self.ring.all_owners[operation.slot])
+        due = int(send.deadline / DEADLINE_SPREAD)
+        return send.owner, type(operation.work), operation.consistency_one, replicas, due
+
+    def _merge(self, sends: list[SendRingRequest]) -> SendRingRequest:
+        if len(sends) == 1:
+            return sends[0]
+        requests = cast(list[DelegateRequest], [send.request for send in sends])
+        earliest = min(requests, key=lambda request: request.budget_ms)
+        request = replace(earliest, work=tuple([request.work[0] for request in requests]))
+        self._batches[sends[0].token] = [send.token for send in sends]
+        return replace(sends[0], request=request)
+
+    def _on_request_finished(
+        self, token: int, response: AnyRingResponse | None, sent: bool, now: float
+    ) -> None:
+        tokens = self._batches.pop(token, None)
+        if tokens is None:
+            super()._on_request_finished(token, response, sent, now)
+            return
+        results = response.results if isinstance(response, DelegateResponse) else ()
+        for each, result in zip_longest(tokens, results[: len(tokens)]):
+            part = result and DelegateResponse(ReplicaCode.OK, 0, 0, (result,))
+            super()._on_request_finished(each, part, sent, now)
 
 
 def _uncertain_error() -> UncertainError:

@@ -28,7 +28,7 @@ requests start with these fields:
 | 16 | WatchKeysRequest | add keys to the sender's change stream, or remove them |
 | 17 | PollKeysRequest | wait for the next changes on that stream |
 | 18 | ForwardToCoordinator | forward kind 11 to a coordinator that the sender can't reach |
-| 19 | DelegateRequest | coordinate an untrusted client's read, scan or unconditional write |
+| 19 | DelegateRequest | coordinate an untrusted client's reads, scan or unconditional writes |
 
 Untrusted clients may send only kinds 11 and 16 to 19, which `kv/_gateway.py` authorizes.
 
@@ -280,7 +280,10 @@ DelegatedWork = DelegatedGet | DelegatedGetMany | DelegatedPut | DelegatedScan
 
 
 class DelegateRequest(RingRequest, frozen=True, array_like=True, tag=19):
-    work: DelegatedWork
+    work: Annotated[
+        tuple[DelegatedWork, ...], msgspec.Meta(min_length=1, max_length=limits.KV_DELEGATED_MAX)
+    ]
+    """One operation, or several gets or puts, which are independent of each other."""
     consistency_one: bool
     budget_ms: _U64
     """How long the receiver may take."""
@@ -377,14 +380,21 @@ class CoordinateResponse(RingResponse, frozen=True, array_like=True, tag=6, gc=F
     """The result of an increment."""
 
 
-class DelegateResponse(CoordinateResponse, frozen=True, array_like=True, tag=12, gc=False):
-    """The outcome of a `DelegateRequest`."""
+class DelegatedResult(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The outcome of one delegated operation."""
 
+    version: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    entry: _Entry | None = None
+    error: tuple[str, str, str] | None = None
+    """The exception's class name, message and reason."""
     entries: tuple[_Entry | bool | None, ...] = ()
     """The result of a `DelegatedGetMany`, with False for each key that must be read by itself."""
-    names: tuple[_Name, ...] = ()
-    """The result of a `DelegatedScan`."""
-    is_last: bool = True
+    page: tuple[list[_Name], bool] | None = None
+    """The result of a `DelegatedScan`: the names, and whether they are the last."""
+
+
+class DelegateResponse(RingResponse, frozen=True, array_like=True, tag=12):
+    results: Annotated[tuple[DelegatedResult, ...], msgspec.Meta(min_length=1)]
 
 
 class MultiReadResponse(RingResponse, frozen=True, array_like=True, tag=8):

@@ -151,6 +151,17 @@ def test_the_owner_decides_about_every_operation(durable: bool) -> None:
                 internal = node.kv.bucket("microos.own", int, durable=durable)
                 assert not await is_allowed(operation(internal)), label
 
+        allowed_puts: dict[str, bool] = {}
+
+        async def put(name: str) -> None:
+            bucket = client.kv.bucket(name, int, durable=durable)
+            allowed_puts[name] = await is_allowed(bucket.put("k", expected[name]["k"]))
+
+        async with trio.open_nursery() as nursery:  # A batch is authorized key by key.
+            for name in [*expected] * 10:
+                nursery.start_soon(put, name)
+        assert allowed_puts == {name: "w" in name for name in expected}
+
         for name, values in expected.items():
             assert await scan(member.kv.bucket(name, int, durable=durable)) == values
         assert await scan(client.kv.bucket("rw", int, durable=durable)) == expected["rw"]
@@ -320,6 +331,7 @@ def test_operations_stay_linearizable_when_an_owner_fails(fault: str, seed: int)
     counts: dict[str, list[int | None]] = {key: [] for key in histories}
     failures: set[str] = set()
     rng, values = random.Random(seed), count()
+    padding = {f"padding{n}": n for n in range(6)}  # These writes form batches with the key's.
 
     async def work(cluster: Cluster, node: Node, fails_at: float) -> None:
         bucket, counters = node.kv.bucket("b", int, ttl=3600.0), node.kv.bucket("counters", int)
@@ -328,7 +340,7 @@ def test_operations_stay_linearizable_when_an_owner_fails(fault: str, seed: int)
             kind = rng.choice(["get", "get_many", "put", "incr", "update"])
             try:
                 if kind == "put":
-                    await bucket.put(key, value)
+                    await bucket.put_many({key: value, **padding} if value % 2 else {key: value})
                     histories[key].append(Step(begun=begun, ended=cluster.now, leaves=value))
                 elif kind == "incr":
                     counts[key].append(await counters.incr(key))
@@ -355,7 +367,7 @@ def test_operations_stay_linearizable_when_an_owner_fails(fault: str, seed: int)
     async def scenario(cluster: Cluster) -> None:
         started = cluster.now
         async with trio.open_nursery() as nursery:
-            for number in (0, 3, 3, 3, 4, 4, 4):
+            for number in (0, 3, 3, 4, 4, 4):
                 nursery.start_soon(work, cluster, cluster[number], started + 0.2)
             await cluster.sleep(0.2)
             FAULTS[fault](cluster)
