@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 
 import pytest
@@ -16,7 +17,7 @@ from microos._security.keyring import Keyring, format_key
 from microos.auth._messages import AddSigningKey
 from microos.auth._passwords import create_recovery_proof
 from microos.auth._tokens import new_key
-from microos.errors import RejectedError, UnauthorizedError
+from microos.errors import RejectedError, UnauthorizedError, UncertainError
 from microos.gossip.diagnostics import MemberSuspected
 from microos.settings import AuthSettings, Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, has_three_voters, join
@@ -194,7 +195,8 @@ def test_an_untrusted_client_keeps_working_while_it_renews_its_token(seed: int) 
 
         async def write() -> None:
             while True:
-                await client.kv.bucket("carts").put("ann", 1)
+                with suppress(UncertainError):  # The revoked member may have been coordinating it.
+                    await client.kv.bucket("carts").put("ann", 1)
 
         followed = followed_by(cluster, client)
         revoked = next(

@@ -98,9 +98,9 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
     """Permanently revoke a machine's access to the cluster.
 
     MEMBER is a node's name or ID. The revoked machine can't rejoin, even if its data directory is
-    intact. All nodes disconnect from it and stop trusting every key that it knew, which invalidates
-    all access tokens and unused join tokens. Earlier backups can then only be restored with
-    --allow-unauthenticated, so take a new one. A member can't revoke itself.
+    intact. All nodes disconnect from it and stop trusting every key that it knew. Unless it was a
+    client, this invalidates all access tokens and unused join tokens, and earlier backups can then
+    only be restored with --allow-unauthenticated, so take a new one. A member can't revoke itself.
 
     Example:
         microos cluster revoke node-3f2a
