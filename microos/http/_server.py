@@ -13,7 +13,7 @@ import resource
 import socket
 import threading
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import uvicorn
@@ -37,10 +37,13 @@ DESCRIPTOR_DIVISOR = 4
 CONNECTIONS_MAX = 1024
 """The connection limit if file descriptors are plentiful, which bounds the memory for buffers."""
 
-ACCEPT_BATCH = 16
-"""The number of connections that are accepted before the limit is enforced again."""
-
 BACKLOG = 2048
+
+EVICTIONS_MAX = 32
+"""The connections displaced per loop iteration. Their descriptors stay open until the next one."""
+
+ACCEPT_BACKOFF = 0.5
+"""Seconds to wait before accepting again when the process has run out of file descriptors."""
 
 # uvicorn logs a warning for every malformed request, which would let anyone flood the log.
 _logger = logging.getLogger("uvicorn.error.connection")
@@ -48,7 +51,7 @@ _logger.setLevel(logging.ERROR)
 
 
 class ConnectionsCrowded(msgspec.Struct, frozen=True):
-    """The server closed a connection of its busiest client to make room for a new one."""
+    """The server is at its connection limit, and is closing connections of its busiest client."""
 
     _logged_as = ("warning", "crowded")
 
@@ -66,26 +69,35 @@ class ConnectionTable:
     def __init__(self) -> None:
         self._clients: dict[str, list[HttpConnection]] = {}
         self._count = 0
+        self.evictions = 0
+        """The number of connections that have been admitted while the table was full."""
 
-    def add(self, connection: HttpConnection) -> None:
-        """Add a connection, and abort one of the busiest client's if that exceeds the limit."""
-        self._clients.setdefault(connection.source, []).append(connection)
-        self._count += 1
+    def make_room(self, client: str) -> bool:
+        """Return whether to admit a client's new connection, aborting another one if necessary."""
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = CONNECTIONS_MAX
         if descriptors != resource.RLIM_INFINITY:
             limit = min(limit, descriptors // DESCRIPTOR_DIVISOR)
-        if self._count <= limit:
-            return
+        if self._count < limit:
+            return True
         busiest = max(self._clients.values(), key=len)
-        live = [each for each in busiest if each.is_open]
-        # A new connection is waiting too, so it only displaces another client's running request.
-        victim = next((each for each in live if each.is_waiting), live[0] if live else None)
-        if self._count > 2 * limit:  # Many clients have abandoned their requests.
-            victim = connection
-        if victim is not None:
-            victim.abort()
-            log_sparingly(ConnectionsCrowded(victim.source, limit))
+        log_sparingly(ConnectionsCrowded(busiest[0].source, limit))
+        is_own = busiest[0].source == client
+        # The busiest client replaces only one connection at a time, so a flood is cheap to shed.
+        if (is_own and busiest[-1].state == "accepted") or self._count >= 2 * limit:
+            return False
+        live = [each for each in busiest if each.state != "closed"]
+        candidates = [each for each in live if each.is_waiting] or ([] if is_own else live)
+        if candidates:
+            candidates[0].abort()
+        elif is_own:
+            return False
+        self.evictions += 1
+        return True
+
+    def add(self, connection: HttpConnection) -> None:
+        self._clients.setdefault(connection.source, []).append(connection)
+        self._count += 1
 
     def discard(self, connection: HttpConnection) -> None:
         siblings = self._clients.get(connection.source, [])
@@ -102,14 +114,16 @@ class HttpConnection(H11Protocol):
     It always uses h11, because uvicorn's httptools protocol doesn't limit the size of headers.
     """
 
-    source = ""
-    is_open = True
+    state: Literal["accepted", "open", "closed"] = "accepted"
     _requests = 0
     _timer: asyncio.TimerHandle | None = None
 
-    def __init__(self, table: ConnectionTable, **options: Any) -> None:
+    def __init__(self, table: ConnectionTable, peer: tuple[str, int], **options: Any) -> None:
         super().__init__(**options)
         self._table = table
+        self._peer = peer
+        self.source = client_of(peer[0])
+        table.add(self)
         self.logger = _logger
         self.app = partial(self._run_request, self.app)
 
@@ -122,12 +136,13 @@ class HttpConnection(H11Protocol):
             self._release()
 
     def abort(self) -> None:
-        self.transport.abort()
-        self.is_open = False
+        if self.state == "open":
+            self.transport.abort()
+        self.state = "closed"
         self._release()
 
     def _release(self) -> None:
-        if not (self.is_open or self._requests):
+        if self.state == "closed" and not self._requests:
             self._table.discard(self)
 
     @property
@@ -139,13 +154,15 @@ class HttpConnection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         # uvicorn doesn't know the address of a client that has already reset the connection.
-        self.client = transport.get_extra_info("peername")[:2]
-        self.source = client_of(self.client[0])
-        self._update_timer()
-        self._table.add(self)
+        self.client = self._peer
+        if self.state == "closed":  # It was displaced before it had a transport.
+            transport.abort()
+        else:
+            self.state = "open"
+            self._update_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.is_open = False
+        self.state = "closed"
         self._release()
         self._stop_timer()
         super().connection_lost(exc)
@@ -186,12 +203,57 @@ class HttpConnection(H11Protocol):
             self._timer = None
 
 
-class _BatchingServer(uvicorn.Server):
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Restore the kernel's backlog, since asyncio uses one value for it and `ACCEPT_BATCH`."""
-        await super().startup(sockets)
-        for listener in sockets or ():
-            listener.listen(BACKLOG)
+class _FairServer(uvicorn.Server):
+    """A uvicorn server that enforces the limit as it accepts.
+
+    asyncio would accept the entire backlog first, which can exhaust the node's file descriptors.
+    """
+
+    def __init__(self, config: uvicorn.Config, listener: socket.socket) -> None:
+        super().__init__(config)
+        self._listener = listener
+        self._table = ConnectionTable()
+
+    async def main_loop(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            accepting = tasks.create_task(self._accept(tasks))
+            await super().main_loop()
+            accepting.cancel()
+        self._listener.close()
+
+    async def _accept(self, tasks: asyncio.TaskGroup) -> None:
+        loop, table = asyncio.get_running_loop(), self._table
+        self._listener.setblocking(False)
+        while True:
+            evictions_max = table.evictions + EVICTIONS_MAX
+            for _ in range(BACKLOG):
+                try:
+                    # This only yields to the event loop if the backlog is empty.
+                    accepted, peer = await loop.sock_accept(self._listener)
+                except OSError:
+                    await asyncio.sleep(ACCEPT_BACKOFF)
+                    break
+                if not table.make_room(client_of(peer[0])):
+                    accepted.close()
+                    continue
+                connection = HttpConnection(
+                    table,
+                    peer[:2],
+                    config=self.config,
+                    server_state=self.server_state,
+                    app_state=self.lifespan.state,
+                )
+                tasks.create_task(self._connect(connection, accepted))
+                if table.evictions >= evictions_max:
+                    break
+            await asyncio.sleep(0)
+
+    async def _connect(self, connection: HttpConnection, accepted: socket.socket) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
+        except OSError:
+            accepted.close()
+            connection.abort()
 
 
 class HttpServer:
@@ -207,7 +269,9 @@ class HttpServer:
     def __init__(self, address: Address) -> None:
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         try:
-            self._socket = socket.create_server((address.host, address.port), family=family)
+            self._socket = socket.create_server(
+                (address.host, address.port), family=family, backlog=BACKLOG
+            )
         except OSError as error:
             raise UnavailableError(
                 f"cannot listen on {address} for HTTP: {error.strerror}; choose another address",
@@ -225,18 +289,16 @@ class HttpServer:
         app = create_app(node)
         config = uvicorn.Config(
             app,
-            http=partial(HttpConnection, ConnectionTable()),  # type: ignore[arg-type]
             ws="none",  # An upgraded connection would escape the limits.
             loop="asyncio",
-            backlog=ACCEPT_BATCH,
             access_log=False,
             log_config=None,
             proxy_headers=False,  # The application applies `http.trusted_proxies` itself.
             timeout_graceful_shutdown=STOP_TIMEOUT,
         )
-        self._server = app.state.server = _BatchingServer(config)
+        self._server = app.state.server = _FairServer(config, self._socket)
         self._thread = threading.Thread(
-            target=self._server.run, args=([self._socket],), name="microos-http", daemon=True
+            target=self._server.run, args=([],), name="microos-http", daemon=True
         )
         self._thread.start()
 
