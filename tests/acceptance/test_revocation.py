@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 
 import pytest
@@ -79,7 +80,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
             await thief.auth.cluster.revoke_member("n3")
         checked = []
 
-        def check(node: Node) -> None:
+        def check(node: Node, event: RegistryChanged) -> None:
             if is_revoked(node, "n3") and node not in checked:
                 checked.append(node)
                 with pytest.raises(UnauthorizedError, match="revoked"):
@@ -90,7 +91,7 @@ def test_every_key_of_a_member_ends_at_the_moment_that_a_node_revokes_it(seed: i
                 assert service.config.get("db.password") == "hidden"
 
         for node in others:
-            node._kernel.telemetry.subscribe(RegistryChanged, lambda _, node=node: check(node))
+            node._kernel.telemetry.subscribe(RegistryChanged, partial(check, node))
         await a.auth.cluster.revoke_member("n3")
         await cluster.sleep(3.0)
         assert len(checked) == len(others)
