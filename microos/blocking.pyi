@@ -278,6 +278,7 @@ class Logins:
         *,
         password: str | None = ...,
         address: str | None = ...,
+        device: str = ...,
         scopes: Collection[str],
         redirect: str,
         challenge: str,

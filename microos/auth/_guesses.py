@@ -9,13 +9,11 @@ buckets that apply to it is full:
 | client | password spraying | familiar clients |
 | account | brute force from many addresses | familiar clients; a network's first attempt |
 
-A client is *familiar* to an account once it has logged in to it. A hard limit per account would let
-anyone lock its user out, so an account whose bucket is full still grants each network one wrong
-password every ten minutes. Unknown account names are treated like real ones, so that the limits
-don't reveal which accounts exist.
-
-An untrusted client reports its users' addresses, and could make them up. Its machine therefore has
-two more buckets, which allow `MACHINE_FACTOR` times as many failures as those of a single address.
+A client is *familiar* to an account once it has logged in to it. A familiar browser is recognized
+by its cookie, and is a client of its own even if it shares its address with the attacker. A hard
+limit per account would let anyone lock its user out, so an account whose bucket is full still
+grants each network one wrong password every ten minutes. Unknown account names are treated like
+real ones, so that the limits don't reveal which accounts exist.
 
 Invariant: a bucket is only deleted after it has drained, so an attacker can't flush the tables.
 They are bounded nonetheless, because every entry costs an Argon2 hash and drains within ten
@@ -54,6 +52,9 @@ MACHINE_FACTOR = 4
 
 With a factor of 1, a single stranger could lock everyone out of a login page on that machine.
 """
+
+VIA = " via "
+"""Separates an address from the ID of the untrusted machine that reported it."""
 
 FAMILIAR_MAX = 16
 """The number of familiar clients that are remembered per account."""
@@ -99,7 +100,7 @@ class GuessLimiter:
         """Raise `OverloadedError` if the client must wait before its next attempt."""
         client, network = _identify(address)
         wait = self._pairs.wait((name, client), now)
-        if _digest(client) not in self._familiar.get(name, ()):
+        if not self.is_familiar(name, address):
             shared = min(self._accounts.wait(name, now), self._networks.wait((name, network), now))
             wait = max(wait, shared, self._clients.wait(client, now))
         _delay(wait)
@@ -113,6 +114,9 @@ class GuessLimiter:
         # None stands for all of an application's users, whom one of them could otherwise lock out.
         if client is not None:
             self._clients.add(client, now)
+
+    def is_familiar(self, name: str, address: str | None) -> bool:
+        return _digest(_identify(address)[0]) in self._familiar.get(name, ())
 
     def record_success(self, name: str, address: str | None) -> None:
         client = _digest(_identify(address)[0])
@@ -149,7 +153,11 @@ def _delay(wait: float) -> None:
 
 
 def _identify(address: str | None) -> tuple[str | None, str | None]:
-    return (None, None) if address is None else (client_of(address), network_of(address))
+    """Return the keys of an address's client and network."""
+    if address is None:
+        return None, None
+    host, via, machine = address.partition(VIA)
+    return client_of(host) + via + machine, network_of(host) + via + machine
 
 
 def _digest(key: object) -> bytes:

@@ -110,6 +110,7 @@ class Logins(Handle):
         *,
         password: str | None = None,
         address: str | None = None,
+        device: str = "",
         scopes: Collection[str],
         redirect: str,
         challenge: str,
@@ -122,6 +123,9 @@ class Logins(Handle):
             name: The account name of the user.
             password: The user's password, or None (the default) to vouch for the user.
             address: The user's IP address, for rate limiting as in `accounts.authenticate`.
+            device: An unguessable string from a cookie in the user's browser; none by default. Once
+                the user has logged in with it, other people's failed attempts don't delay that
+                browser, even if they come from the same address.
             scopes: The requested scopes. Any scopes that the user lacks are omitted.
             redirect: The redirect URI, which the client must repeat in `exchange`.
             challenge: The PKCE code challenge, computed with S256.
@@ -136,7 +140,7 @@ class Logins(Handle):
         """
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
-        user = AccountCredentials(name, password, address, True)
+        user = AccountCredentials(name, password, address, True, device)
         request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
         return await self._authorize.run(request, timeout)
 

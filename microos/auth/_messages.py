@@ -281,6 +281,8 @@ class AccountCredentials(msgspec.Struct, frozen=True, array_like=True):
     """The end user's address, for the limits on guesses."""
     is_user: bool | None = None
     """The kind of account that is acceptable, or None for both."""
+    device: str = ""
+    """A secret that identifies the end user's browser, for the limits on guesses."""
 
     def __repr__(self) -> str:
         return f"<Credentials for {self.name!r}>"

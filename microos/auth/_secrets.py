@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from typing import Any, TypeVar
 
 import msgspec
 import trio
 
-from microos._base.networks import client_of
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
 from microos.auth import _passwords as passwords
-from microos.auth._guesses import GuessLimiter, MachineGuessLimiter
+from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
 from microos.auth._messages import AccountCredentials, StoredAccount
 from microos.auth._names import normalize_name
@@ -80,7 +80,10 @@ class SecretChecker:
         if (caller := actor.get()) is not None and caller.client:
             machine = registered_id(caller.client)
             # The suffix prevents a machine from using up the attempts of other addresses.
-            address = f"{client_of((address or 'a client')[:ADDRESS_LENGTH])} via {machine}"
+            address = f"{(address or 'a client')[:ADDRESS_LENGTH]}{VIA}{machine}"
+        device = f"browser {sha256(credentials.device.encode()).hexdigest()[:32]}"
+        if credentials.device and self._guesses.is_familiar(name, device):
+            address = device
 
         def find() -> StoredAccount | None:
             found = self._log.machine.accounts.get(name)
@@ -98,6 +101,8 @@ class SecretChecker:
             known = name if name in self._log.machine.accounts else ""
             self._kernel.telemetry.emit("auth", AuthenticationFailed(known, address))
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
+        if credentials.device:
+            self._guesses.record_success(name, device)
         return account
 
     async def identify(self, credentials: AccountCredentials) -> str:
@@ -145,7 +150,7 @@ class SecretChecker:
 
     def _check_limits(self, name: str, address: str | None, machine: str) -> None:
         self._guesses.check(name, address, self._clock.now())
-        if machine:
+        if machine and not self._guesses.is_familiar(name, address):
             self._relayed_guesses.check(name, machine, self._clock.now())
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:

@@ -64,6 +64,9 @@ INTROSPECT = "microos:token:read"
 """The scope with which a resource server can introspect any token."""
 
 COOKIE = "microos_login"
+"""The cookie that prevents CSRF, and identifies a returning browser to `auth/_guesses.py`."""
+
+COOKIE_TTL = 365 * 86_400
 
 ENDPOINT = re.compile(r"/(oauth|\.well-known)/[^/]+$")
 """Matches the part of a request URL that follows the server's base URL."""
@@ -308,6 +311,7 @@ class AuthorizationServer:
                     form.get("username", ""),
                     password=form.get("password", ""),
                     address=request.host,
+                    device=cookie,
                     scopes=scopes,
                     redirect=redirect,
                     challenge=query["code_challenge"],
@@ -328,7 +332,7 @@ class AuthorizationServer:
             name=escape(form.get("username", "")),
         )
         # `Lax` makes the browser send the cookie even when another website links to this page.
-        cookie = f"{COOKIE}={value}; HttpOnly; Path=/; SameSite=Lax"
+        cookie = f"{COOKIE}={value}; HttpOnly; Max-Age={COOKIE_TTL}; Path=/; SameSite=Lax"
         if request.url.startswith("https:") or auth.issuer().startswith("https:"):
             cookie += "; Secure"
         return _page("Log in", content, status, cookie)

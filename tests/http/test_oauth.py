@@ -440,6 +440,22 @@ def test_passwords_cannot_be_guessed(server: Server) -> None:
     assert 0 < int(limited.headers["retry-after"]) <= FAILURE_INTERVAL
 
 
+def test_a_stranger_at_the_same_address_does_not_lock_out_a_returning_browser(
+    server: Server,
+) -> None:
+    url = server.login_url().replace(server.urls[0], server.urls[2])
+
+    def attempt(browser: requests.Session, password: str) -> int:
+        browser.get(url, timeout=10)
+        form = {"form": browser.cookies[oauth.COOKIE], "username": "mike", "password": password}
+        return browser.post(url, data=form, allow_redirects=False, timeout=10).status_code
+
+    with requests.Session() as user, requests.Session() as stranger:
+        assert attempt(user, PASSWORD) == 303
+        assert 429 in (attempt(stranger, "guess") for _ in range(3 * FAILURE_BURST))
+        assert [attempt(user, "typo"), attempt(user, PASSWORD)] == [403, 303]
+
+
 def test_one_client_cannot_keep_others_from_logging_in() -> None:
     logins, release = application.OAuthApp(lambda: None), threading.Event()
 
