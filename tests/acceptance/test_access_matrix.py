@@ -421,7 +421,9 @@ OPEN_ENDPOINTS = {
         f"microos.auth.{name}"
         for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
     ),
-    "the client reports about itself": "microos.auth.report microos.metrics.final microos.traces.keep",
+    "the client reports about itself": """
+        microos.auth.report microos.metrics.final microos.traces.keep
+    """,
     "it shares its handler with microos.kv.relay": "microos.kv.forward",
     "every node needs it": """
         microos.barrier microos.health microos.members microos.ping microos.probe microos.vacancy
@@ -497,7 +499,7 @@ class Matrix:
         await policy.deny("shop.*", scope="no-data", priority=1)
         await policy.deny("microos.*", scope="no-admin", priority=1)
         for each in (node, holder):
-            each._kernel.access.own = await self.identity("ann", PLATFORM_SCOPES + ("data",))
+            each._kernel.access.own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
         await policy.set_mode("enforce")
 
         for each in (node, holder, cluster[MEMBER]):
