@@ -34,6 +34,7 @@ from microos._admin.registry import AdminCaller, AdminOperation, operations
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._cluster.gateway import TOKEN_MAX_AGE
+from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.node import Node
 from microos._security.access import (
     ADMIN,
@@ -61,6 +62,7 @@ from microos.http._endpoint import HttpCaller
 from microos.kv._durable import DurableGet, PollDurableChanges
 from microos.kv._durable_machine import DeclareDurableBucket, DurableNames
 from microos.log._recent import recent
+from microos.ring.epochs import DecommissionOwners
 from microos.ring.store import name_of
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
@@ -385,6 +387,7 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: submit(node, AuthMachine, UpdateAccount(AUDIT, StoredAccount(SECRET))),
     lambda node: submit(node, AuthMachine, RemoveRule(AUDIT, 1)),
     lambda node: submit(node, AuthMachine, SetPolicyMode(AUDIT, "off")),
+    lambda node: submit(node, OwnershipMachine, DecommissionOwners(())),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
     lambda node: submit(
         node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
