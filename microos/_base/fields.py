@@ -22,7 +22,6 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 
 from microos._base.duration import duration_seconds
-from microos._base.urls import redact_url
 
 SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
@@ -173,7 +172,7 @@ def unknown_field_error(
 def is_secret(kind: Any, value: object = "") -> bool:
     """Return whether a value of this type must be redacted."""
     marks = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
-    return SECRET in marks or (URL in marks and redact_url(str(value)) != str(value))
+    return SECRET in marks or (URL in marks and any(mark in str(value) for mark in "@?"))
 
 
 def _is_duration(kind: Any) -> bool:
