@@ -104,7 +104,7 @@ async def send(client: Node, owner: Node, request: Any, endpoint: str = "") -> A
     kernel, endpoint = client._kernel, endpoint or ENDPOINTS.get(type(request), ENDPOINT)
     body = request if isinstance(request, bytes) else encode(request)
     deadline = kernel.runtime.clock.now() + 10.0
-    return decode_response((await kernel.calls.attempt(owner.id, endpoint, body, deadline)).body)
+    return decode_response((await kernel.calls.attempt(owner._kernel.node_id, endpoint, body, deadline)).body)
 
 
 async def scan(bucket: Bucket[int]) -> dict[str, int]:
@@ -173,7 +173,7 @@ def test_the_owner_decides_about_every_operation(durable: bool) -> None:
             "r",
             "w",
         ]
-        execute = partial(client._kernel.log.execute, timeout=5.0)
+        execute: Any = partial(client._kernel.log.execute, timeout=5.0)
         assert not await is_allowed(execute(DurableMachine, DurableTick(0)))
         assert not await is_allowed(execute(DataLossMachine, DataLoss(1.0, 1, 1, 1)))
         owners = (member._kernel.ring.owner,)
