@@ -18,6 +18,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.codec import encode, encode_in_order
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._node.node import Node
+from microos.auth import Rule
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -104,7 +105,9 @@ async def send(client: Node, owner: Node, request: Any, endpoint: str = "") -> A
     kernel, endpoint = client._kernel, endpoint or ENDPOINTS.get(type(request), ENDPOINT)
     body = request if isinstance(request, bytes) else encode(request)
     deadline = kernel.runtime.clock.now() + 10.0
-    return decode_response((await kernel.calls.attempt(owner._kernel.node_id, endpoint, body, deadline)).body)
+    return decode_response(
+        (await kernel.calls.attempt(owner._kernel.node_id, endpoint, body, deadline)).body
+    )
 
 
 async def scan(bucket: Bucket[int]) -> dict[str, int]:
@@ -309,6 +312,36 @@ def test_a_client_cannot_choose_versions_reach_replicas_or_harm_an_owner() -> No
     run(scenario)
 
 
+@pytest.mark.parametrize("operation", ["put", "incr", "incr that another owner denies"])
+def test_a_write_whose_response_is_lost_is_neither_repeated_nor_misreported(operation: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        owners = cluster[0].kv._ring().current(slot_of(seed_of("b"), b"k"))
+        first = [node.id for node in cluster.nodes].index(owners[0].node_id)
+        theirs, own = (cluster[n].kv.bucket("b", int, ttl=3600.0) for n in (first, 3))
+        await own.put("k", -1)
+        assert await own.update("k", lambda n: n + 1, initial=0) == 0
+        if "denies" in operation:
+            for number in {0, 1, 2} - {first}:
+                cluster[number]._kernel.access.replace([Rule("kv.*/*", False, "")], "enforce")
+        cluster.break_link(first, 3, "outbound")
+
+        async def overwrite() -> None:
+            await cluster.sleep(0.1)
+            assert await theirs.get("k") == 1
+            await theirs.put("k", 10)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(overwrite)
+            if operation == "incr":
+                assert await own.incr("k") == 1  # Another owner forwards the response.
+            else:
+                with pytest.raises(UncertainError):
+                    await (own.put("k", 1) if operation == "put" else own.incr("k"))
+        assert await theirs.get("k") == 10
+
+    run(scenario)
+
+
 FAULTS: dict[str, Callable[[Cluster], object]] = {
     "crash": lambda cluster: cluster.crash(1),
     "silent crash": lambda cluster: cluster.crash(1, silent=True),
@@ -334,7 +367,7 @@ def test_operations_stay_linearizable_when_an_owner_fails(fault: str, seed: int)
     padding = {f"padding{n}": n for n in range(6)}  # These writes form batches with the key's.
 
     async def work(cluster: Cluster, node: Node, fails_at: float) -> None:
-        bucket, counters = node.kv.bucket("b", int, ttl=3600.0), node.kv.bucket("counters", int)
+        bucket, counters = node.kv.bucket("b", int), node.kv.bucket("counters", int, ttl=3600.0)
         while (begun := cluster.now) < fails_at + 10.0:
             key, value = rng.choice(list(histories)), next(values)
             kind = rng.choice(["get", "get_many", "put", "incr", "update"])
