@@ -15,6 +15,8 @@ state machine command, the test fails until you add a probe that reaches it, or 
 the reason why it needs none.
 """
 
+# ruff: noqa: RUF024  # The arguments that operations share are never modified.
+
 from __future__ import annotations
 
 import inspect

@@ -566,15 +566,19 @@ class CallDriver:
     # Handlers.
 
     def _arrived(self, peer: CallPeer, call: CallArrived) -> None:
-        if call.flags & APPLICATION and call.endpoint not in self._application_endpoints:
-            self._reject(peer, call, "is internal to microos and cannot be called directly")
-            return
-        if peer.is_untrusted and call.endpoint not in _STREAM_ENDPOINTS:
-            handler = self.untrusted_handlers.get(call.endpoint)
-            if handler is not None:
+        name, problem = call.endpoint, ""
+        if call.flags & APPLICATION and name not in self._application_endpoints:
+            problem = "is internal to microos and cannot be called directly"
+        elif peer.is_untrusted and name not in _STREAM_ENDPOINTS:
+            if (handler := self.untrusted_handlers.get(name)) is not None:
                 self.handlers.accept(peer, call, handler)
-            else:
-                self._reject(peer, call, "can only be called by members")
+                return
+            problem = "can only be called by members"
+        if problem:
+            tables = self._handlers, self._inline, self.untrusted_handlers
+            exists = any(name in table for table in tables)
+            denial = UnauthorizedError(f"{name} {problem}") if exists else _unknown_endpoint(name)
+            peer.connection.fail(call.id, denial, None)
             return
         inline = self._inline.get(call.endpoint)
         if inline is not None:
@@ -600,13 +604,6 @@ class CallDriver:
             peer.connection.fail(call.id, _unknown_endpoint(call.endpoint), None)
         else:
             self.handlers.accept(peer, call, handler)
-
-    def _reject(self, peer: CallPeer, call: CallArrived, problem: str) -> None:
-        name, tables = call.endpoint, (self._handlers, self._inline, self.untrusted_handlers)
-        if any(name in table for table in tables):
-            peer.connection.fail(call.id, UnauthorizedError(f"{name} {problem}"), None)
-        else:
-            peer.connection.fail(call.id, _unknown_endpoint(name), None)
 
     # Lifecycle.
 
