@@ -97,9 +97,9 @@ class ServiceHost:
             calls.serve(endpoint.name, gateway.as_caller(handler))
             gateway.serve(endpoint.name, handler)
         elif service._is_reserved and not endpoint.public:
-            calls.serve_application(endpoint.name, gateway.as_caller(handler))
+            calls.serve(endpoint.name, gateway.as_caller(handler), is_application=True)
         else:
-            calls.serve_application(endpoint.name, handler)
+            calls.serve(endpoint.name, handler, is_application=True)
 
     def subscriber(self, endpoint: Endpoint) -> MessageSubscriber:
         """Return the subscriber for a message or event handler. Calls never reach such handlers."""

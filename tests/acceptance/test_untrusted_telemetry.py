@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -47,12 +48,13 @@ def test_clients_report_to_authorized_readers_without_seeing_their_tokens() -> N
     async def scenario(cluster: Cluster) -> None:
         await start(cluster)
         member, web, reader = cluster.nodes
-        handlers, tokens = web._kernel.calls._handlers, set()
+        handlers, tokens = web._kernel.calls._handlers, set[str]()
 
-        def spy(handler: Any) -> Any:
-            return lambda call: tokens.add(call.token) or handler(call)
+        def spy(handler: Any, call: IncomingCall) -> Any:
+            tokens.add(call.token)
+            return handler(call)
 
-        handlers |= {name: spy(handler) for name, handler in handlers.items()}
+        handlers |= {name: partial(spy, handler) for name, handler in handlers.items()}
         secret = await member.auth.accounts.create("root", scopes=[ADMIN])
         token = (await member.auth.issue("root", secret)).access_token
 
@@ -105,6 +107,7 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
 
         async def inflate(call: IncomingCall) -> bytes:
             family = member.metrics._report("microos_events").family
+            assert family is not None
             return encode_in_order(MetricReport("other", BootId(7), family, {BootId(9): family}))
 
         kernel.calls._handlers[METRICS] = inflate

@@ -68,9 +68,9 @@ async def test_links_to_events_can_contain_any_name() -> None:
 
 async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = AdmittedMachine(
-        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, 86400.0, is_revoked=False
+        "b", "2f", "10.0.0.6:7946", ("orders",), 0.0, None, is_client=False, is_revoked=False
     )
-    revoked = replace(machine, is_revoked=True)
+    revoked = replace(machine, revoked_at=86400.0, is_revoked=True)
     node: Any = SimpleNamespace(
         kv=SimpleNamespace(_ring=lambda: SimpleNamespace(members=(), holdings={})),
         auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (revoked,))),
@@ -80,10 +80,7 @@ async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.Mo
     (row,) = await node_statistics.list_nodes(node, caller=Mock())
 
     assert (row.name, row.state, row.since) == ("b", "revoked", 86_400_000)
-    assert (
-        node_statistics._rights(machine)
-        == "may register orders; certificate expires 1970-01-02 00:00 UTC"
-    )
+    assert node_statistics._rights(machine) == "may register orders"
 
 
 def validate(document: Any, path: str, body: Any) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
@@ -63,10 +62,10 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
     rights = {machine.node: _rights(machine) for machine in machines}
     revoked = {
         each.node: NodeDetail(
-            each.name, each.node, each.address, "revoked", milliseconds(each.until)
+            each.name, each.node, each.address, "revoked", milliseconds(each.revoked_at)
         )
         for each in machines
-        if each.is_revoked
+        if each.revoked_at is not None
     }
     rows = []
     for member in (each for each in cluster.members if each.node_id not in revoked):
@@ -97,9 +96,8 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
 
 
 def _rights(machine: AdmittedMachine) -> str:
-    until = datetime.fromtimestamp(machine.until, UTC).strftime("%Y-%m-%d %H:%M UTC")
     services = ", ".join(machine.services) or "all services"
-    return f"may register {services}; certificate expires {until}"
+    return f"may register {services}"
 
 
 def _role(cluster: ClusterView, name: str) -> RaftRoleName:

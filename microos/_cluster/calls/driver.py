@@ -136,7 +136,14 @@ class CallDriver:
 
     # Endpoint registration.
 
-    def serve(self, endpoint: str, handler: Handler, *, while_draining: bool = False) -> None:
+    def serve(
+        self,
+        endpoint: str,
+        handler: Handler,
+        *,
+        while_draining: bool = False,
+        is_application: bool = False,
+    ) -> None:
         """Register a handler for `endpoint`, which may block without delaying other calls.
 
         Only trusted peers can call it; `_cluster/gateway.py` opens endpoints to untrusted clients.
@@ -146,17 +153,16 @@ class CallDriver:
         Args:
             while_draining: Keep serving the endpoint until the links close. `drain` neither waits
                 for its handlers nor cancels them.
+            is_application: Whether this is a service's endpoint. Anyone can then call it, so
+                `handler` must authorize each call.
         """
         assert endpoint not in self._handlers
         self._handlers[endpoint] = handler
+        if is_application:
+            self.untrusted_handlers[endpoint] = handler
+            self._application_endpoints[endpoint] = None
         if while_draining:
             self.handlers.undrained[endpoint] = None
-
-    def serve_application(self, endpoint: str, handler: Handler) -> None:
-        """Register a service's endpoint, which anyone can call. `handler` authorizes each call."""
-        self.serve(endpoint, handler)
-        self.untrusted_handlers[endpoint] = handler
-        self._application_endpoints[endpoint] = None
 
     @property
     def loop_endpoints(self) -> Collection[str]:
