@@ -61,7 +61,9 @@ Step = Callable[[], object]
 
 def row(name: str, ours: list[float], theirs: list[float], goal: float) -> str:
     one, other = statistics.median(ours), statistics.median(theirs)
-    return f"{name:<20} {one:>8.2f} µs {other:>8.2f} µs {one / other:>8.4f} {goal:>6}"
+    # Compare adjacent rounds, which ran under the same background load.
+    ratio = statistics.median(a / b for a, b in zip(ours, theirs, strict=True))
+    return f"{name:<20} {one:>8.2f} µs {other:>8.2f} µs {ratio:>8.4f} {goal:>6}"
 
 
 def measure(name: str, ours: Step, theirs: Step, goal: float, repeats: tuple[int, int]) -> str:
