@@ -204,7 +204,7 @@ def test_the_destructive_commands_are_known() -> None:
     with_yes = {w for w, c in COMMANDS.items() if any("--yes" in each.opts for each in c.params)}
     by_name = {w for w in COMMANDS if re.search("delete|remove|revoke|deregister|restore", w)}
 
-    assert with_yes == DESTRUCTIVE | {"policy mode"}
+    assert with_yes == DESTRUCTIVE | {"policy mode", "token rotate"}
     assert by_name <= DESTRUCTIVE
 
 
