@@ -587,12 +587,16 @@ class Node(Handle):
         """The bearer token for the HTTP API of every node in the cluster.
 
         The `microos console` command prints this token. Until the node has identified its cluster,
-        the token is empty and all HTTP API requests are denied.
+        the token is empty and all HTTP API requests are denied. An untrusted client has a different
+        token, which is valid only for the processes of its own machine.
         """
         import hmac  # Imported lazily, because few applications need it.
 
-        keyring = self._kernel.keyring
-        key = keyring.first if keyring else self._kernel.local.cluster_id
+        keyring, local = self._kernel.keyring, self._kernel.local
+        if keyring:
+            key = keyring.first
+        else:  # The cluster ID is public, so it suffices only where nothing else is protected.
+            key = local.credentials.private if local.credentials else local.cluster_id
         return hmac.digest(key, b"microos http 1", "sha256").hex() if key else ""
 
     @property

@@ -1,4 +1,4 @@
-"""Authorization. Every node decides locally, from its own replica of the policy.
+"""Authorization. The node that holds a resource decides, from its own replica of the policy.
 
     the call's token ──▶ identity ─┐
     the call's link ───▶ source ───┼─▶ Authorizer ─▶ allowed, or UnauthorizedError
@@ -25,8 +25,8 @@ A request is evaluated in this order:
    is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
    otherwise.
 
-Buckets, documents, locks and topics whose names start with `microos` are internal, and rules don't
-apply to them.
+Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
+Rules don't apply to them, and untrusted clients are denied access.
 """
 
 from __future__ import annotations
@@ -382,8 +382,8 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
 
 _POLICY_EDITS = ("policy.add", "policy.list", "policy.mode", "policy.remove")
 
-_INTERNAL_PREFIX = re.compile(r"microos[.:]")
-"""The prefix of microos's internal data. Its config documents are named `microos:NAME`."""
+RESERVED_PREFIXES = ("microos.", "microos:")
+"""The prefixes of microos's internal data. Its config documents are named `microos:NAME`."""
 
 
 ActorKind = Literal["command", "http", "console", "application", "exempt"]
@@ -494,7 +494,7 @@ def current_client() -> str:
 
 def is_client_name(node_name: str) -> bool:
     """Return whether a node name may be that of the untrusted client that this code is serving."""
-    # A client chooses its own name, but the name always ends with the start of its node ID.
+    # This only prevents mistakes, because a client chooses both its name and the start of its ID.
     return node_name.endswith(f"-{current_client()[:4]}")
 
 
@@ -594,7 +594,7 @@ class Authorizer:
             operation: One of `OPERATIONS`, such as `kv.read`.
         """
         acting = actor.get()
-        if _INTERNAL_PREFIX.match(name):
+        if name.startswith(RESERVED_PREFIXES):
             if acting is not None and acting.client:
                 self.reject(f"{operation}/{name}", "it is internal to microos")
         elif self.guards_data:
@@ -689,7 +689,7 @@ class Authorizer:
     def may_see(self, operation: str, name: str) -> bool:
         """Like `allows`, but for filtering state that nobody asked for, so nothing is recorded."""
         who = actor.get() or Actor(self.own, self.source)
-        if _INTERNAL_PREFIX.match(name):
+        if name.startswith(RESERVED_PREFIXES):
             return not who.client
         if not self.guards_data or self.mode != "enforce":
             return True
@@ -712,7 +712,7 @@ class Authorizer:
         resource = f"{operation}/{name}"
         if (
             not self.guards_data
-            or _INTERNAL_PREFIX.match(name)
+            or name.startswith(RESERVED_PREFIXES)
             or self.policy.may_allow(resource, source)
         ):
             return True

@@ -45,6 +45,8 @@ BUFFERS_MAX = 512
 ZEROS = 64 * 1024
 
 BORROW_INTERVAL = 0.05
+"""Seconds between attempts to lock a directory in `borrow_directory`."""
+
 BORROW_ATTEMPTS = 1200
 
 T = TypeVar("T")

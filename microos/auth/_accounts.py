@@ -208,10 +208,9 @@ class Accounts(Handle):
             account = await self._with_secret(account, secret)
         if is_administrator(current) and not is_administrator(account):
             self._require_other_admin(current.name)
-        removed = {*current.scopes} - {*account.scopes} or {*current.login_scopes} - {
-            *account.login_scopes
-        }
-        ends = bool(secret is not None or disabled or removed)
+        lost_scopes = {*current.scopes} - {*account.scopes}
+        lost_login_scopes = {*current.login_scopes} - {*account.login_scopes}
+        ends = bool(secret is not None or disabled or lost_scopes or lost_login_scopes)
         await self._log.submit(UpdateAccount(self._log.audit_context(), account, ends), timeout)
 
     async def delete(self, name: str, *, timeout: float = TIMEOUT) -> None:

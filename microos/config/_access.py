@@ -7,7 +7,7 @@ the scope of the admin operation that manages it, whichever way the change is ma
 
 from __future__ import annotations
 
-from microos._security.access import ADMIN, Authorizer
+from microos._security.access import ADMIN, RESERVED_PREFIXES, Authorizer
 from microos.config._paths import DEFAULT
 
 _BUILT_IN = {
@@ -32,7 +32,7 @@ def is_built_in(namespace: str, name: str) -> bool:
 def require_write(access: Authorizer, namespace: str, name: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may change a document."""
     resource = document_resource(namespace, name)
-    if resource.startswith(("microos:", "microos.")):
+    if resource.startswith(RESERVED_PREFIXES):
         key = namespace, name.partition("@")[0]
         access.require_scope(*_BUILT_IN.get(key, ("config.set", ADMIN)))
     else:

@@ -9,7 +9,6 @@ from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 import msgspec
-import trio
 
 from microos._base import limits
 from microos._base.arguments import require_seconds
@@ -25,6 +24,7 @@ from microos._base.handle import (
 )
 from microos._base.types import NodeId, is_untrusted
 from microos._base.watch import Watch
+from microos._cluster.calls.broadcast import scatter_gather
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
@@ -43,8 +43,8 @@ from microos.config._secrets import (
     may_contain_secrets,
 )
 from microos.config._typed import convert_to_declared
-from microos.errors import MicroosError, RejectedError
-from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.errors import RejectedError
+from microos.gossip.members import GossipMember
 
 if TYPE_CHECKING:
     from microos._cluster.consensus.queries import MemberQuery
@@ -395,22 +395,13 @@ class DeclaredValues:
 
     async def _ask_all(self, proposal: _Proposal) -> _Verdict:
         name, data, timeout = proposal
-        deadline = self._kernel.runtime.clock.now() + timeout
-        members = [
-            m for m in listed_members(self._kernel.members.all()) if m.state is not MemberState.LEFT
-        ]
-        responses: dict[str, list[ConfigErrorDetail]] = {}
+        errors: list[ConfigErrorDetail] = []
 
-        async def ask(member: GossipMember) -> None:
-            with suppress(MicroosError):  # The node is reported as missing.
-                responses[member.node_id] = await self._ask(member.node_id, name, data, deadline)
+        async def ask(member: GossipMember, deadline: float) -> None:
+            errors.extend(await self._ask(member.node_id, name, data, deadline))
 
-        async with trio.open_nursery() as nursery:
-            for member in members:
-                if member.state is not MemberState.DEAD:
-                    nursery.start_soon(ask, member)
-        unique = dict.fromkeys(error for errors in responses.values() for error in errors)
-        return tuple(unique), tuple(sorted({m.name for m in members if m.node_id not in responses}))
+        _, missing = await scatter_gather(self._kernel, ask, timeout)
+        return tuple(dict.fromkeys(errors)), missing
 
     async def _ask(
         self, node_id: NodeId, name: str, data: bytes, deadline: float

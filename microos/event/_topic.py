@@ -22,7 +22,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_str
-from microos._security.access import ADMIN_READ, Authorizer, actor
+from microos._security.access import ADMIN_READ, RESERVED_PREFIXES, Authorizer, actor
 from microos.errors import RejectedError, UnauthorizedError
 
 PLATFORM_PREFIX = "microos."
@@ -71,7 +71,7 @@ def check_publishable(topic: str) -> None:
         TypeError, ValueError: As for `check_topic`, or if `topic` is a platform topic.
     """
     check_topic(topic)
-    for prefix in (PLATFORM_PREFIX, "microos:"):
+    for prefix in RESERVED_PREFIXES:
         if topic.startswith(prefix):
             raise ValueError(
                 f"cannot publish to {topic!r}: the prefix {prefix!r} is reserved for internal use"

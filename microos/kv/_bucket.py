@@ -39,7 +39,7 @@ from microos._base.handle import (
     run_inline,
 )
 from microos._base.types import Version
-from microos._security.access import Authorizer
+from microos._security.access import RESERVED_PREFIXES, Authorizer
 from microos._values import Codec, InvalidValueError, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
 from microos.kv._iterators import KeyWatch, Scan
@@ -62,9 +62,6 @@ ConsistencyLevel = Literal["one", "quorum"]
 """How many replicas must respond to an operation: any one (`"one"`) or a majority (`"quorum"`)."""
 
 CONSISTENCY_LEVELS = ("one", "quorum")
-
-RESERVED_PREFIXES = ("microos.", "microos:")
-"""The prefixes of the platform's own buckets, which only their features may access."""
 
 TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""

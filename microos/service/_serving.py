@@ -359,10 +359,10 @@ def _bind(
         if token := incoming.token:
             # Fast path: the same caller was admitted before, and its token is still valid.
             identity = access.admitted.get((name, incoming.source, token))
-            is_checked = identity is None or access.known(token) is not identity
+            must_check = identity is None or access.known(token) is not identity
         else:
-            is_checked = needs_scope or access.mode != "off" or not access.is_known
-        if is_checked and not incoming.is_own:
+            must_check = needs_scope or access.mode != "off" or not access.is_known
+        if must_check and not incoming.is_own:
             identity = await access.admit(
                 name,
                 incoming.source,

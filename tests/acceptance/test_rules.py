@@ -68,10 +68,8 @@ def test_running_watches_and_subscriptions_end_when_a_rule_denies_them() -> None
                     nursery.start_soon(follow, states)
                 await cluster.sleep(1.0)
                 await orders.auth.policy.set_mode("enforce")
-                with as_operator():
-                    await orders.auth.policy.allow(
-                        "*.read/other", scope=""
-                    )  # From here on, other access requires an explicit rule.
+                with as_operator():  # From here on, other access requires an explicit rule.
+                    await orders.auth.policy.allow("*.read/other", scope="")
                 changed = cluster.now
             assert len(ended) == 5
             assert max(ended) - changed < 1.0

@@ -84,6 +84,8 @@ def test_a_client_serves_and_calls_without_keys_or_datagrams() -> None:
         assert client.keyring is None
         assert not [key for key in (keys.traffic, *keys.secrets) if key in held]
         assert not client.registered.registry.tokens
+        # No machine can derive another's HTTP token, as it could from the public cluster ID.
+        assert len({cluster[n].http_token for n in (0, 3, 4)}) == 3
 
     run(scenario)
 

@@ -73,7 +73,7 @@ def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     assert log.token(A) == pack_position(1, 1)
 
 
-def test_a_nonblocking_request_returns_the_owner() -> None:
+def test_a_nonblocking_request_is_not_queued() -> None:
     log = Log()
     log.acquire(A, owner=4)
 

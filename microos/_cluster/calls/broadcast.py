@@ -106,7 +106,7 @@ class ClusterQuery(Generic[T]):
                 reply = await calls.attempt(node_id, endpoint, body, deadline)
             return decode(reply.body)
 
-        return await _gather(self._kernel, call, timeout, nodes)
+        return await scatter_gather(self._kernel, call, timeout, nodes)
 
     async def _serve(self, call: IncomingCall) -> bytes | HandlerResponse:
         # Logs matter most during an outage, so a node that has no policy yet doesn't wait for one.
@@ -167,15 +167,16 @@ async def call_all(
     async def call(member: GossipMember, deadline: float) -> Any:
         return decode((await kernel.calls.attempt(member.node_id, endpoint, body, deadline)).body)
 
-    return await _gather(kernel, call, timeout, nodes)
+    return await scatter_gather(kernel, call, timeout, nodes)
 
 
-async def _gather(
+async def scatter_gather(
     kernel: Kernel,
     call: Callable[[GossipMember, float], Awaitable[T]],
     timeout: float,
-    nodes: Collection[str] | None,
+    nodes: Collection[str] | None = None,
 ) -> tuple[dict[str, T], tuple[str, ...]]:
+    """Like `call_all`, but `call` makes each request, given the member and the deadline."""
     deadline = kernel.runtime.clock.now() + timeout
     responses: dict[str, T] = {}
 
@@ -188,10 +189,8 @@ async def _gather(
         for member in listed_members(kernel.members.all())
         if member.state is not MemberState.LEFT and (nodes is None or member.node_id in nodes)
     ]
-    trusted = {member.name for member in members if not is_untrusted(member.node_id)}
     async with trio.open_nursery() as nursery:
         for member in members:
-            is_impostor = is_untrusted(member.node_id) and member.name in trusted
-            if member.state is not MemberState.DEAD and not is_impostor:
+            if member.state is not MemberState.DEAD:
                 nursery.start_soon(call_one, member)
     return responses, tuple(sorted({member.name for member in members} - responses.keys()))

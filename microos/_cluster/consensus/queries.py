@@ -9,6 +9,8 @@ commands that clients and observers receive. These nodes modify such a state mac
 `kernel.log.execute` as usual, but read it through a `MemberQuery`. A member that can't confirm that
 its own state is current, for example because its disk is full, also forwards its queries to other
 members.
+
+Untrusted clients also use a `MemberQuery` to have a member run an idempotent operation for them.
 """
 
 from __future__ import annotations
