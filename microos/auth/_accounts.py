@@ -68,7 +68,7 @@ class Accounts(Handle):
     `NoQuorumError`, `UncertainError` or `OverloadedError`. If a write is cancelled, it may or may
     not take effect.
 
-    A client that joined with a token receives the accounts only if its own account has the scope
+    An untrusted client receives the accounts only if its own account has the scope
     `microos:account:read`, and never their hashes.
 
     Example:

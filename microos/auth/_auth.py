@@ -270,8 +270,8 @@ class Auth(Handle):
         """Return recent audit records, newest first.
 
         They cover logins, rejected tokens and backups, and changes to accounts, rules, keys and
-        machines. Every node holds a replica, so this method does no I/O. A client that joined with
-        a token needs the scope `microos:admin:read`, and holds only the latest 100 of each kind.
+        machines. Every node holds a replica, so this method does no I/O. An untrusted client
+        needs the scope `microos:admin:read`, and holds only the latest 100 of each kind.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.

@@ -52,7 +52,7 @@ class Logins(Handle):
 
     Pass the user's password and the client's secret along, so that the cluster checks them. Leaving
     one out means that you vouch for that account, which needs the scope `microos:admin` if the
-    policy is enforced or this client joined with a token.
+    policy is enforced or this is an untrusted client.
 
     Example:
         >>> verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # From RFC 7636.
