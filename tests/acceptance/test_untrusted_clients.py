@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import microos
 from microos._base.codec import encode
-from microos._base.types import NodeId, registered_id, untrusted_node_id
+from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id
 from microos._cluster.admission.registry import CreateJoinToken, MemberRegistry
 from microos._cluster.calls.streams import ENDPOINT, INTERNAL_ENDPOINT
 from microos._cluster.consensus.feed import COMMIT, CommitRequest
@@ -76,8 +76,11 @@ def test_a_client_serves_and_calls_without_keys_or_datagrams() -> None:
         assert [await cluster[n].call(WHERE) for n in (0, 4)] == ["n3", "n3"]
         assert {m.state.name for n in range(5) for m in cluster[n].members()} == {"ALIVE"}
         assert traffic == {"segment"}
-        keys = cluster[0]._kernel.registered.credentials.cluster
-        client = cluster[3]._kernel
+        member, client = cluster[0]._kernel, cluster[3]._kernel
+        assert member.registered
+        assert client.registered
+        assert client.log.group
+        keys = member.registered.credentials.cluster
         held = encode(client.registered.credentials) + b"".join(
             client.log.group.machines.snapshot()
         )
@@ -145,6 +148,9 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
         token = await cluster[0].auth.cluster.create_join_token(client=True)
         assert await request_admission(cluster, token) == "client_only"
         member, client = cluster[0]._kernel, cluster[3]._kernel
+        assert member.registered
+        assert client.registered
+        assert member.log.group
         theirs = (await member.log.session(30.0, timeout=5.0)).id
         own = (await client.log.session(30.0, timeout=5.0)).id
 
@@ -152,10 +158,12 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
             deadline = client.runtime.clock.now() + 5.0
             await client.calls.attempt(member.node_id, endpoint, body, deadline)
 
-        about, address = AuditContext(1, "root", "n3"), client.local.address
-        impostor = AnnounceClient(member.node_id, 1, "n0", address, "", b"", HealthAdvert(), False)
+        about, address, boot = AuditContext(1, "root", "n3"), client.local.address, BootId(1)
+        impostor = AnnounceClient(
+            member.node_id, boot, "n0", address, "", b"", HealthAdvert(), False
+        )
         for machine, session, body in [
-            (0, 0, OpenSession(5.0, member.node_id, 1)),
+            (0, 0, OpenSession(5.0, member.node_id, boot)),
             (0, own, CloseSession(theirs)),
             (0, theirs, CloseSession(theirs)),
             (0, 0, ExpireSessions((theirs,))),
@@ -183,12 +191,12 @@ def test_a_client_cannot_act_as_a_member_or_as_another_node() -> None:
 
         # Its key is valid only for IDs that mark it as untrusted, and for its token's services.
         hello, key = client.transport._hello(), client.registered.credentials.own_entry().key[:32]
-        machine = registered_id(client.node_id)
+        machine_id = registered_id(client.node_id)
         assert [
             member.registered.rejection_reason(replace(hello, **changes), key)
             for changes in (
-                {"node_id": untrusted_node_id("0" * 15, machine)},
-                {"node_id": machine},
+                {"node_id": untrusted_node_id("0" * 15, machine_id)},
+                {"node_id": machine_id},
                 {"node_id": cluster[1].id},
                 {"service": ""},
                 {"service": "payments"},
