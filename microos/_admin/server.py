@@ -38,7 +38,6 @@ from microos.errors import (
     ProtocolError,
     RejectedError,
     RemoteProtocolError,
-    UnauthorizedError,
 )
 from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import CallFrame, CancelFrame, ResponseFrame
@@ -62,7 +61,7 @@ class _RunningRequest:
     arguments: Arguments
     caller: AdminCaller
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    denial: UnauthorizedError | None = None
+    denial: MicroosError | None = None
     """The error to send to the client if the stream failed reauthorization."""
 
     def cancel(self) -> None:
@@ -202,7 +201,7 @@ class ControlConnection:
             for stream in streams.values():
                 try:
                     await stream.caller.authorize(stream.operation, stream.arguments)
-                except UnauthorizedError as error:
+                except MicroosError as error:  # This includes a token that can't be verified now.
                     stream.denial = error
                     stream.cancel()
 

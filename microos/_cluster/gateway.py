@@ -94,7 +94,8 @@ class ClientGateway:
             verified = await self._verify(call.token)
         identity, token_error = verified
         if is_untrusted(call.caller):
-            return Actor(identity, call.source, call.caller, token_error)
+            is_relayed = bool(call.flags & COMMAND)
+            return Actor(identity, call.source, call.caller, token_error, is_relayed=is_relayed)
         kind: ActorKind = "command" if call.flags & COMMAND else "application"
         return Actor(
             identity, call.source, "", token_error, "console" if call.flags & CONSOLE else kind

@@ -411,6 +411,17 @@ class Actor(msgspec.Struct, frozen=True):
     token_error: str = ""
     """Why the token is invalid, if one was sent."""
     kind: ActorKind = "command"
+    is_relayed: bool = False
+    """Whether an untrusted client says that it is running an admin operation for someone else."""
+
+    @property
+    def sources(self) -> tuple[str, ...]:
+        """The calling services, all of which the rules must allow.
+
+        A relayed admin operation must not inherit the access of the client's service, and the
+        client must not escape the rules for its service by pretending to relay one.
+        """
+        return (self.source, "") if self.is_relayed else (self.source,)
 
     @property
     def is_command(self) -> bool:
@@ -599,7 +610,8 @@ class Authorizer:
                 self.reject(f"{operation}/{name}", "it is internal to microos")
         elif self.guards_data:
             who = acting or Actor(self.own, self.source)
-            self.check(f"{operation}/{name}", who.source, who.identity, token_error=who.token_error)
+            for source in who.sources:
+                self.check(f"{operation}/{name}", source, who.identity, token_error=who.token_error)
 
     def require_scope(self, operation: str, scope: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform an admin operation.
@@ -695,7 +707,10 @@ class Authorizer:
             return True
         identity = who.identity
         scopes, held = (None, frozenset()) if identity is None else (identity.scopes, identity.held)
-        return self.policy.decide(f"{operation}/{name}", who.source, scopes, held=held).allowed
+        return all(
+            self.policy.decide(f"{operation}/{name}", source, scopes, held=held).allowed
+            for source in who.sources
+        )
 
     def request_token(self) -> str:
         """Return the token with which an untrusted client authenticates an internal request."""

@@ -108,11 +108,13 @@ class ClaimMapper:
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
         # ID tokens and logout tokens are signed with the same keys. Keycloak names the kind of
-        # token in `typ`, and Amazon Cognito in `token_use`.
+        # token in `typ`, and Amazon Cognito in `token_use`. Some access tokens have a nonce too,
+        # but unlike ID tokens, they also have scopes.
         if (
             str(header.get("typ", "JWT")).lower() not in TOKEN_TYPES
             or _first(claims, "typ", "token_use").lower() in ("id", "logout", "refresh")
             or claims.keys() & {"at_hash", "c_hash", "events"}
+            or ("nonce" in claims and claims.keys().isdisjoint(SPACE_SEPARATED))
         ):
             raise invalid_token("forged", "it is not an access token")
         if "cnf" in claims:

@@ -61,7 +61,7 @@ from microos.errors import (
 from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
-from microos.rpc.messages import JSON, STREAMS, HandlerResponse
+from microos.rpc.messages import COMMAND, JSON, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._endpoint import Endpoint
@@ -322,6 +322,10 @@ def _bind(
         body: bytes = await adapter.run_function(partial(endpoint.result, value, is_json=is_json))
         return body
 
+    def check_command(identity: Identity | None) -> None:
+        """Authorize an admin operation's call without a calling service (see `Actor.sources`)."""
+        access.check(name, "", identity, scope=endpoint.scope, public=endpoint.public)
+
     async def run_while_allowed(call: Call, incoming: IncomingCall) -> bytes:
         """Serve a streaming call until its token expires or is revoked, or a rule denies it."""
         identity = call.identity
@@ -334,6 +338,8 @@ def _bind(
                 access.check(
                     name, call.caller, identity, scope=endpoint.scope, public=endpoint.public
                 )
+                if incoming.flags & COMMAND and incoming.source:
+                    check_command(identity)
             except UnauthorizedError as error:
                 denial = error
                 abort()
@@ -371,6 +377,8 @@ def _bind(
                 public=endpoint.public,
                 in_node=clock.in_node,
             )
+        if incoming.flags & COMMAND and incoming.source:
+            check_command(identity)
         metadata = Metadata(incoming.metadata) if incoming.metadata else NO_METADATA
         call = Call(
             incoming.source,

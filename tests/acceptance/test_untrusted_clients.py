@@ -6,9 +6,11 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec import Struct
 from msgspec.structs import replace
 
 import microos
+from microos._admin.registry import operations
 from microos._base.codec import encode
 from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id
 from microos._cluster.admission.registry import CreateJoinToken, MemberRegistry
@@ -19,8 +21,9 @@ from microos._cluster.membership.health import HealthAdvert
 from microos._cluster.membership.roster import AnnounceClient, ClientRoster
 from microos._cluster.membership.untrusted import PRESENCE_TTL
 from microos._net.wire import Channel
-from microos._security.access import AuditContext
+from microos._security.access import ADMIN, AuditContext
 from microos.errors import UnauthorizedError
+from microos.http._endpoint import HttpCaller
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import CloseSession, ExpireSessions, OpenSession
 from microos.service import Service
@@ -224,3 +227,52 @@ def test_revoking_a_client_disconnects_it_from_members_and_other_clients() -> No
         await cluster.wait_until(lambda: "revoked" in cluster[3].statistics().reason, 10.0)
 
     run(scenario)
+
+
+class Order(Struct):
+    total: int
+
+
+def test_an_admin_operation_on_a_client_does_not_inherit_its_services_access() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        member = cluster[0]
+        await member.db.serve("shop", "sqlite://")
+        await member.db.table("orders", Order, database="shop").put("o", Order(1))
+        secret = await member.auth.accounts.create("root", scopes=[ADMIN])
+        token = (await member.auth.issue("root", secret)).access_token
+        await join_client(cluster, 1, "web")
+        client, policy = cluster[1], member.auth.policy
+        caller = HttpCaller(client, client._kernel.runtime.clock, client._kernel.access, 5, token)
+        requests: dict[str, dict[str, Any]] = {
+            "call.collect": {"endpoint": "thumbnails.where"},
+            "db.read": {"database": "shop", "table": "orders", "id": "o"},
+        }
+
+        async def change(add: Any, **options: Any) -> None:
+            for resource in ("thumbnails.*", "db.read/shop.*"):
+                with member._kernel.access.exempt():
+                    await add(resource, **options)
+            await cluster.sleep(2.0)
+
+        async def assert_denied() -> None:
+            for name, arguments in requests.items():
+                with pytest.raises(UnauthorizedError):
+                    await operations()[name].invoke(caller, arguments)
+            assert await operations()["db.tables"].invoke(caller, {"database": "shop"}) == []
+
+        await policy.set_mode("enforce")
+        await change(policy.allow, source="web", scope="")
+        assert await client.db.table("orders", Order, database="shop").read("o")
+        await assert_denied()
+        await change(policy.allow, scope=ADMIN)
+        for name, arguments in requests.items():
+            assert await operations()[name].invoke(caller, arguments)
+        # A client can't evade a rule by claiming that its request is an admin operation.
+        await change(policy.deny, source="web")
+        await assert_denied()
+
+    def services(number: int) -> list[Service]:
+        return [Service("web")] if number else thumbnails(3)
+
+    run_cluster(scenario, 2, settings=SETTINGS, services=services, first=0)

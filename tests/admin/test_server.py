@@ -22,7 +22,7 @@ from microos._net.network import ByteStream
 from microos._net.wire import FrameReader
 from microos._security.access import Identity
 from microos.config._config import ConfigItem
-from microos.errors import ShutdownError
+from microos.errors import ShutdownError, UnavailableError
 from microos.rpc import messages as rpc
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.admin.messages import (
@@ -330,6 +330,19 @@ async def test_a_stream_sends_a_heartbeat_well_before_the_client_gives_up(
 
         assert await client.receive(beats=True) == StreamHeartbeat()
         assert trio.current_time() - started < HEARTBEAT_TIMEOUT / 3
+
+
+async def test_a_stream_whose_token_can_no_longer_be_verified_ends_with_the_reason(
+    autojump_clock: MockClock, setup: NodeSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def identify(token: str) -> None:
+        raise UnavailableError("the identity provider is unreachable")
+
+    async with setup.clients() as [client]:
+        await client.ask("config.watch", path="a")
+        monkeypatch.setattr(setup.node.server._access, "identify", identify)
+
+        assert (await client.receive()).error == "UnavailableError"
 
 
 async def test_an_idle_connection_is_closed(autojump_clock: MockClock, setup: NodeSetup) -> None:

@@ -48,6 +48,7 @@ def identity_of(claims: dict[str, Any], typ: str = "JWT", **settings: Any) -> Id
             {
                 "aud": ["account", "shop"],
                 "typ": "Bearer",
+                "nonce": "x",
                 "scope": "read",
                 "realm_access": {"roles": ["ops"]},
                 "resource_access": {"shop.api": {"roles": ["write"]}},
@@ -132,6 +133,7 @@ def test_an_external_name_is_never_that_of_an_account() -> None:
         ({}, "logout+jwt", "not an access token"),
         ({"typ": "ID"}, "JWT", "not an access token"),
         ({"at_hash": "x"}, "JWT", "not an access token"),
+        ({"nonce": "x", "roles": ["ops"]}, "JWT", "not an access token"),
         ({"cnf": {"jkt": "x"}}, "at+jwt", "sender-constrained"),
         ({"_claim_names": {"groups": "src1"}}, "JWT", "omitted the claim 'groups'"),
     ],
