@@ -459,6 +459,9 @@ It would take 64 saturated links to reach this limit.
 KV_CLIENT_OPERATIONS_MAX = 16_384
 """The maximum number of operations that an owner runs for the untrusted clients of one machine."""
 
+KV_CLIENT_WATERMARKS_MAX = 1024
+"""The number of an untrusted machine's data paths whose late duplicates a coordinator detects."""
+
 KV_DELEGATED_MAX = 16
 """The maximum number of gets or puts in one request from an untrusted client."""
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
 from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
@@ -159,11 +160,13 @@ class NodeTransport:
         # traffic, because large append requests are split.
         return self.links.send(node_id, channel, body, urgent=True)
 
-    def disconnect_revoked(self, machine_id: NodeId) -> None:
-        """Close the links to all processes of a machine."""
-        for node_id in self.links.outboxes():
-            if registered_id(node_id) == machine_id:
-                self.links.close(node_id, "revoked")
+    def disconnect_unregistered(self) -> None:
+        """Close the connections to all machines that have been revoked or removed."""
+        assert self._registered is not None
+        for node_id in self.links.connected():
+            machine = self._registered.machine_of(node_id)
+            if machine is None or machine.revoked:
+                self.links.close(node_id, "unregistered" if machine is None else "revoked")
 
     def other_clusters(self) -> tuple[str, ...]:
         """Return the name and address of a node from each foreign cluster seen recently."""
@@ -194,6 +197,12 @@ class NodeTransport:
             self._counters[f"admission.{objection}"] += 1
             self.links.report_foreign(hello.address, objection)
             return objection
+        if is_untrusted(hello.node_id):
+            # A client can invent any number of node IDs, and would use up the members' links.
+            others = [n for n in self.links.connected() if n != hello.node_id]
+            siblings = [*map(registered_id, others)].count(registered_id(hello.node_id))
+            if siblings >= limits.CLIENT_PROCESSES_MAX:
+                return "too_many_processes"
         ours, theirs = self._local.cluster_id, hello.cluster
         if not ours or not theirs or theirs == ours:
             return ""
@@ -234,6 +243,12 @@ class NodeTransport:
                 self.calls.link_lost(diagnostic.node_id, diagnostic.boot)
             case DialFailed():
                 self.calls.dial_failed(diagnostic.node_id, diagnostic.outcome)
+                if diagnostic.outcome == "rejected:revoked" and not is_untrusted(
+                    diagnostic.node_id
+                ):
+                    # A revoked member rarely receives the log entry, so it can't tell its clients.
+                    for client_id in filter(is_untrusted, self.links.connected()):
+                        self.links.close(client_id, "leave")
             case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:
                 self._is_copy = True
                 self._tasks.spawn(lambda: self._exit_as_duplicate(diagnostic.address))

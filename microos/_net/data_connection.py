@@ -230,6 +230,9 @@ class DataConnections:
     def __len__(self) -> int:
         return len(self._open)
 
+    def node_ids(self) -> set[NodeId]:
+        return {connection.node_id for connection in self._open}
+
     async def dial(
         self, node_id: NodeId, endpoint: str, scheduler: Scheduler
     ) -> tuple[DataConnection, Collection[str]] | None:

@@ -297,6 +297,11 @@ class LinkManager:
         peer = self._peers.get(node_id)
         return peer is not None and peer.link is not None and boot in (None, peer.link.boot)
 
+    def connected(self) -> list[NodeId]:
+        """Return the nodes that have a link or a data connection, which may outlive its link."""
+        linked = {node_id for node_id, peer in self._peers.items() if peer.link is not None}
+        return sorted(linked | self.data.node_ids())
+
     def outboxes(self) -> dict[NodeId, FrameQueue]:
         """Return the outbox of every connected peer, keyed by node ID."""
         peers = sorted(self._peers.items())
@@ -453,6 +458,8 @@ class LinkManager:
         response = await connection.message()
         if isinstance(response, Bye):
             return None, b""  # The dialer was only probing the address.
+        # The dialer can delay its response until after it has been revoked.
+        rejection = rejection or self.admit(hello, connection.certified_key)
         if isinstance(response, UseData) and not (rejection or self._leaving):
             return None, await self.data.accept(connection, hello, response.endpoint)
         if not isinstance(response, UseLink | UseData):
@@ -683,10 +690,8 @@ class LinkManager:
         """
         if channel is Channel.CONTROL:
             raise RemoteProtocolError("the CONTROL channel isn't allowed on a link between nodes")
-        peer = self._peers.get(link.node_id)
-        if peer is not None:
-            peer.reset_backoff()
-        self.on_frame(channel, link.node_id, link.boot, body)
+        if self._accepts_input(link):
+            self.on_frame(channel, link.node_id, link.boot, body)
 
     def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
         """Deliver a batch of consecutive RPC frames.
@@ -694,10 +699,20 @@ class LinkManager:
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
         """
+        if self._accepts_input(link):
+            self.on_calls(link.node_id, link.boot, bodies)
+
+    def _accepts_input(self, link: PeerLink) -> bool:
+        """Return whether a connection's process is still linked, and if so, reset its backoff.
+
+        A replaced connection lingers. After `LinkLost`, its frames would arrive without the service
+        that identifies their sender, and possibly after that sender has been revoked.
+        """
         peer = self._peers.get(link.node_id)
-        if peer is not None:
-            peer.reset_backoff()
-        self.on_calls(link.node_id, link.boot, bodies)
+        if peer is None or peer.link is None or peer.link.boot != link.boot:
+            return False
+        peer.reset_backoff()
+        return True
 
     def _malformed(self, link: PeerLink) -> None:
         self._foreign(link.stream.peer, "malformed")

@@ -25,7 +25,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.codec import encode
 from microos._base.exceptions import public_error_name
 from microos._base.scheduler import Waiter
-from microos._base.types import NodeId, is_untrusted, registered_id
+from microos._base.types import NodeId, is_untrusted, registered_id, untrusted_node_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
@@ -201,14 +201,15 @@ class StoreGateway:
             raise RemoteProtocolError("the request has no ID")
         # Each of the client's data paths numbers its requests separately. Hashing the caller into
         # the ID keeps the client from fetching or preempting the outcome of another node's request.
-        origin = blake2b(f"{call.caller} {inner.id[0]}".encode(), digest_size=16).hexdigest()
+        digest = blake2b(f"{call.caller} {inner.id[0]}".encode()).hexdigest()
+        origin = untrusted_node_id(digest, registered_id(call.caller))
         inner = replace(
             inner,
             **_header(core),
             slot=slot,
             budget_ms=min(inner.budget_ms, BUDGET_MAX_MS),
             entry=inner.entry and _conditional_entry(inner.entry),
-            id=(NodeId(origin), *inner.id[1:]),
+            id=(origin, *inner.id[1:]),
         )
         if isinstance(request, CoordinateRequest):
             request = inner

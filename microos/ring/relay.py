@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.exceptions import error_from_name
-from microos._base.types import NodeId, Version
+from microos._base.types import NodeId, Version, is_untrusted, registered_id
 from microos.errors import OverloadedError
 from microos.ring.conditional_write import uncertain_error
 from microos.ring.entry import NO_VERSION, version_to_int
@@ -61,6 +61,8 @@ FORWARDERS = 2
 
 DUPLICATES_MAX = 16
 """The maximum number of duplicate requests that may wait for one running operation."""
+
+_Watermarks = OrderedDict[tuple[NodeId, int], int]
 
 
 class CoordinatorLinks:
@@ -279,8 +281,10 @@ class CoordinatorDeduplicator:
         self._running: dict[int, tuple[RequestId, bool]] = {}
         """For each operation number, the request ID and whether the request is a write."""
         self._outcomes: OrderedDict[RequestId, object] = OrderedDict()
-        self._watermarks: OrderedDict[tuple[NodeId, int], int] = OrderedDict()
+        self._watermarks: _Watermarks = OrderedDict()
         """For each requesting process, the highest operation number whose outcome was evicted."""
+        self._client_watermarks: OrderedDict[NodeId, _Watermarks] = OrderedDict()
+        """The same for each untrusted machine, whose invented IDs must only evict its own."""
 
     def join(self, request: CoordinateRequest, handle: int) -> bool:
         """Attach a duplicate request to the running original, and return whether it attached."""
@@ -299,7 +303,10 @@ class CoordinatorDeduplicator:
             return CoordinateResponse(ReplicaCode.LATE, 0, 0)
         if id in self._outcomes:
             return self._outcomes[id]
-        if request.is_write and id[2] <= self._watermarks.get(id[:2], -1):
+        watermarks: _Watermarks | None = self._watermarks
+        if is_untrusted(id[0]):
+            watermarks = self._client_watermarks.get(registered_id(id[0]))
+        if request.is_write and watermarks and id[2] <= watermarks.get(id[:2], -1):
             return uncertain_error()
         return None
 
@@ -317,11 +324,20 @@ class CoordinatorDeduplicator:
         if writes:
             self._outcomes[id] = result
         if len(self._outcomes) > limits.KV_OUTCOMES_MAX:
-            (node_id, boot, evicted), _ = self._outcomes.popitem(last=False)
-            self._watermarks[node_id, boot] = max(evicted, self._watermarks.pop((node_id, boot), 0))
-            if len(self._watermarks) > limits.KV_OUTCOMES_MAX:
-                self._watermarks.popitem(last=False)
+            self._raise_watermark(*self._outcomes.popitem(last=False)[0])
         return self._waiting.pop(id)
+
+    def _raise_watermark(self, node_id: NodeId, boot: int, number: int) -> None:
+        watermarks, limit = self._watermarks, limits.KV_OUTCOMES_MAX
+        if is_untrusted(node_id):
+            machines, machine_id = self._client_watermarks, registered_id(node_id)
+            watermarks = machines[machine_id] = machines.pop(machine_id, OrderedDict())
+            limit = limits.KV_CLIENT_WATERMARKS_MAX
+            if len(machines) > limits.REGISTERED_MAX:
+                machines.popitem(last=False)
+        watermarks[node_id, boot] = max(number, watermarks.pop((node_id, boot), 0))
+        if len(watermarks) > limit:
+            watermarks.popitem(last=False)
 
 
 def coordinator_overloaded_error() -> OverloadedError:

@@ -14,6 +14,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.codec import encode, encode_in_order
 from microos._cluster.membership.ring_ownership import OwnershipMachine
@@ -418,3 +419,32 @@ def test_operations_stay_linearizable_when_an_owner_fails(fault: str, seed: int)
         assert fault != "stop" or not failures
 
     run(scenario, clients=2, seed=seed)
+
+
+def test_invented_request_ids_cannot_make_a_members_write_run_twice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "KV_OUTCOMES_MAX", 4)
+    monkeypatch.setattr(limits, "KV_CLIENT_WATERMARKS_MAX", 4)
+
+    async def scenario(cluster: Cluster) -> None:
+        owner, member, client = cluster[0], cluster[1], cluster[3]
+        core, name = owner.kv._driver.core, name_of("b", b"k")
+        header = core.me.boot, core.ring.revision, core.stamp(), slot_of(seed_of("b"), b"k")
+        entry = pack_entry(NO_VERSION, expiry=0, flags=0, value=b"\x01")
+        write = CoordinateRequest(
+            *header, name, entry, NO_VERSION, 1000, id=(member._kernel.node_id, 1, 1)
+        )
+        assert not (await send(member, owner, write)).error
+        await owner.kv.bucket("b", int).delete("k")
+
+        for boot in range(10):
+            await send(
+                client,
+                owner,
+                replace(write, name=name + b"2", id=(member._kernel.node_id, boot, 1)),
+            )
+
+        assert (await send(member, owner, write)).error == "UncertainError"
+
+    run(scenario)

@@ -141,11 +141,13 @@ class AdmissionController:
         """Apply a registry change: adopt any new keys and disconnect revoked members."""
         version = self.keys.secrets.version
         self.keys.apply_registry()
+        self._transport.disconnect_unregistered()
         for member in self.keys.members.values():
             if member.revoked and member.node_id == self._node:
                 self.keys.admission_error = REJECTIONS["revoked"]
             elif member.revoked:
-                self._disconnect_revoked(member.node_id)
+                if any(each.node_id == member.node_id for each in self._directory.all()):
+                    self._directory.forget(member.node_id)
                 if member.node_id not in self._revoked:
                     self._revoked[member.node_id] = None
                     self._runtime.observe("cluster", RevocationApplied(member.node_id, member.name))
@@ -153,11 +155,6 @@ class AdmissionController:
         self._awake.set()
         if self.keys.secrets.version > version:
             self._reencryption.start()
-
-    def _disconnect_revoked(self, node_id: NodeId) -> None:
-        self._transport.disconnect_revoked(node_id)
-        if any(member.node_id == node_id for member in self._directory.all()):
-            self._directory.forget(node_id)
 
     # Admin operations.
 
@@ -200,8 +197,10 @@ class AdmissionController:
         """
         current = {n: member for n, member in self.registry.members.items() if not member.revoked}
         processes = [m.node_id for m in self._directory.all() if name in (m.node_id, m.name)]
-        ids = [name, *(registered_id(node_id) for node_id in processes if is_untrusted(node_id))]
+        ids = [registered_id(node_id) for node_id in processes if is_untrusted(node_id)]
         found = [n for n, member in current.items() if n in ids or name == member.name]
+        if name in current:
+            found = [NodeId(name)]  # Another machine may have chosen this ID as its name.
         # A machine that rejoined after its Raft log was corrupted is registered under several node
         # IDs that share one public key.
         if len({current[node_id].key for node_id in found}) != 1:
@@ -403,8 +402,13 @@ class AdmissionController:
         }
 
     def _exited_clients(self) -> set[NodeId]:
-        """Return the clients without a data directory that have left or have long been absent."""
-        now = self._clock.now()
+        """Return the clients without a data directory that have left or have long been absent.
+
+        A removed machine can't be revoked, so one that may still hold locks stays registered.
+        """
+        now, group = self._clock.now(), self._log.member_group
+        assert group is not None
+        in_session = {registered_id(each.node_id) for each in group.machines.sessions().values()}
         states = {registered_id(m.node_id): m.state for m in self._directory.all()}
         self._remove_at = {
             node_id: min(
@@ -415,7 +419,7 @@ class AdmissionController:
             if member.is_client and member.is_ephemeral and not member.revoked
             if (state := states.get(node_id)) is not MemberState.ALIVE
         }
-        return {node_id for node_id, due in self._remove_at.items() if due <= now}
+        return {node_id for node_id, due in self._remove_at.items() if due <= now} - in_session
 
     def _addresses(self) -> list[Address]:
         """Return the addresses of current and former members, and of the seeds."""
@@ -487,5 +491,6 @@ class AdmissionController:
                 if (cluster.changes, cluster.number) > (current.changes, current.number):
                     self.keys.admission_error = ""
                     self.keys.adopt(cluster)
+                    self._transport.disconnect_unregistered()
                     await self._save()
                     return

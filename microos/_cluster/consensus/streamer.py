@@ -17,6 +17,7 @@ read barrier from the stream's follower.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from math import inf
 from weakref import ref
 
@@ -26,7 +27,7 @@ import trio
 from microos._base import limits
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
-from microos._base.types import Index, NodeId, SessionId, is_untrusted
+from microos._base.types import Index, NodeId, SessionId, is_untrusted, registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.feed import (
     BARRIER,
@@ -223,11 +224,6 @@ class StateStreamer:
     async def _feed(self, call: IncomingCall) -> bytes:
         if call.streams is None:
             raise RejectedError(f"{FEED} returns a stream; declare it with yields=...")
-        if len(self._streams) >= limits.STATE_STREAMS_MAX:
-            raise OverloadedError(
-                f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent state "
-                "streams; try another member"
-            )
         follow = decode_feed_request(call.body)
         views = ClientViews(self._registry, self._access) if is_untrusted(call.caller) else None
         if views is not None and follow.needs_all:
@@ -244,7 +240,7 @@ class StateStreamer:
         if position > group.machines.applied:
             raise UnavailableError("this member's state is older than the client's")
         results = call.streams.results
-        with self._streams.open():
+        with self._open_stream(registered_id(call.caller)):
             if follow.needs_all:
                 for chunk in self._full_snapshot(group):
                     await results.send(encode(chunk))
@@ -269,6 +265,19 @@ class StateStreamer:
                 if self._progress.get(call.caller) is stream:
                     del self._progress[call.caller]
         return b""
+
+    def _open_stream(self, machine_id: NodeId) -> AbstractContextManager[trio.CancelScope]:
+        """Admit a stream. At the limit, the machine with the most streams has to give one up."""
+        if len(self._streams) >= limits.STATE_STREAMS_MAX:
+            streams = self._streams.by_tag()
+            busiest = max(streams.values(), key=len, default=[])
+            if len(busiest) <= len(streams.get(machine_id, ())) + 1:
+                raise OverloadedError(
+                    f"this member has reached its limit of {limits.STATE_STREAMS_MAX} concurrent "
+                    "state streams; try another member"
+                )
+            busiest[-1].cancel()
+        return self._streams.open(machine_id)
 
     async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
         """Wait until the stream's next message is due."""

@@ -113,9 +113,7 @@ class UntrustedClient:
     def on_registry_event(self, event: object) -> None:
         """Adopt the registered machines, and disconnect from revoked ones."""
         self._keys.apply_registry()
-        for member in self._keys.members.values():
-            if member.revoked:
-                self._transport.disconnect_revoked(member.node_id)
+        self._transport.disconnect_unregistered()
         self._changed.set()
 
     async def leave(self) -> None:

@@ -1,0 +1,183 @@
+"""Machines that abuse connections and registration to evade rules or revocation."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+from math import inf
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.codec import encode
+from microos._base.types import registered_id, untrusted_node_id
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.outgoing import CallerStreams
+from microos._cluster.calls.streams import ItemReceiver
+from microos._cluster.consensus.feed import FEED, FeedRequest, FeedResponse
+from microos._cluster.membership.health import HealthAdvert
+from microos._cluster.membership.roster import AnnounceClient, ClientRoster
+from microos._net.handshake import HandshakeConnection, UseLink, exchange_hellos, link_frame
+from microos._net.wire import Channel, pack_frames
+from microos._node.node import Node
+from microos.errors import MicroosError
+from microos.rpc.core import RpcConnection
+from microos.rpc.reassembly import ReassemblyTotal
+from tests.acceptance.test_admission import form_cluster
+from tests.acceptance.test_untrusted_clients import join_client, run
+from tests.sim.scenario import Cluster
+
+pytestmark = [pytest.mark.sim]
+
+
+async def hang(*_: object) -> None:
+    await trio.sleep_forever()
+
+
+async def form_voters(cluster: Cluster) -> None:
+    await form_cluster(cluster, 1, 2)
+    await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
+
+
+async def begin_handshake(node: Node, member: Node, **claims: Any) -> HandshakeConnection:
+    """Perform a handshake, except for the `UseLink` that completes it."""
+    links = node._kernel.transport.links
+    connection = HandshakeConnection(await links.network.dial(member._kernel.local.address))
+    await connection.secure_outbound(links.tls_factory, links.clock, None)
+    await exchange_hellos(connection, links.label, replace(links.me(), **claims))
+    return connection
+
+
+@pytest.mark.parametrize("number", [2, 3], ids=["member", "client"])
+def test_a_handshake_cannot_outlast_a_revocation(number: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_voters(cluster)
+        await join_client(cluster, 3, "thumbnails")
+        await cluster.sleep(1.0)
+        connection = await begin_handshake(cluster[number], cluster[0])
+        await cluster[0].auth.cluster.revoke_member(cluster[number].name)
+        await connection.stream.send_all(link_frame(UseLink()))
+        await cluster.sleep(0.5)
+        assert cluster[number].id not in cluster[0]._kernel.transport.links.connected()
+
+    run(scenario, 4)
+
+
+def test_a_client_cannot_shed_its_service_by_calling_on_a_replaced_connection() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 3, "thumbnails")
+        sources, connections = [], []
+
+        async def handler(call: IncomingCall) -> bytes:
+            sources.append(call.source)
+            return b""
+
+        cluster[0]._kernel.calls.serve("payments.charge", handler, is_application=True)
+        links: Any = cluster[3]._kernel.transport.links
+        links.dial = hang
+        for boot in (5, 5, 6):
+            connections.append(await begin_handshake(cluster[3], cluster[0], boot=boot))
+            await connections[-1].stream.send_all(link_frame(UseLink()))
+            await cluster.sleep(0.05)
+
+        for connection in connections[::2]:
+            rpc = RpcConnection(count(1), ReassemblyTotal())
+            rpc.call("payments.charge", b"", deadline=inf, now=links.clock.now())
+            await connection.stream.send_all(b"".join(pack_frames(Channel.RPC, rpc.take().frames)))
+            await cluster.sleep(0.1)
+        assert sources == ["thumbnails"]
+
+    run(scenario, 4)
+
+
+def test_a_client_that_pretends_to_leave_stays_revocable_until_it_is_disconnected() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 3, "thumbnails", data_dir=None)
+        await cluster.sleep(1.0)
+        member = cluster[0]._kernel
+        client: Any = cluster[3]._kernel
+        transport: Any = client.transport
+        transport.disconnect_unregistered = lambda: None
+        local = client.local
+        farewell = AnnounceClient(
+            local.node_id, local.boot, local.name, local.address, "", b"", HealthAdvert(), True
+        )
+        await client.log.execute(ClientRoster, farewell, timeout=5.0)
+        await cluster.sleep(10.0)
+        assert len(cluster[0].auth.cluster.machines()) == 2
+
+        sessions: Any = client.log.group.sessions
+        sessions.get = hang
+        sessions._renew = lambda ids: None
+        await cluster.wait_until(lambda: len(cluster[0].auth.cluster.machines()) == 1, 120.0)
+        assert not member.transport.links.connected()
+
+    run(scenario, 4)
+
+
+def test_a_machine_can_be_revoked_by_an_id_that_another_has_chosen_as_its_name() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        machine_id = registered_id(cluster[1].id)
+        await join_client(cluster, 2, name=machine_id)
+        await cluster[0].auth.cluster.revoke_member(machine_id)
+        assert [each.is_revoked for each in cluster[0].auth.cluster.machines()].count(True) == 1
+        assert cluster[0]._kernel.transport.links.connected() == [cluster[2].id]
+
+    run(scenario, 3)
+
+
+def test_one_machine_cannot_take_all_links_or_state_streams(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "STATE_STREAMS_MAX", 4)
+    monkeypatch.setattr(limits, "CLIENT_PROCESSES_MAX", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member = cluster[0]._kernel
+        client: Any = cluster[1]._kernel
+        invented = untrusted_node_id("0" * 15, registered_id(client.node_id))
+        hello = replace(client.transport._hello(), node_id=invented)
+        key = client.registered.credentials.own_entry().key[:32]
+        assert member.transport._admit(hello, key) == "too_many_processes"
+
+        async def follow() -> None:
+            feed = ItemReceiver[FeedResponse](
+                FEED, FeedResponse, scheduler=client.calls.scheduler, idle=inf, at_caller=True
+            )
+            body, streams = encode(FeedRequest()), CallerStreams(None, feed)
+            with suppress(MicroosError):
+                await client.calls.attempt(member.node_id, FEED, body, inf, streams=streams)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(follow)
+            await cluster.sleep(1.0)
+            await join_client(cluster, 2)
+            nursery.cancel_scope.cancel()
+
+    run(scenario, 3)
+
+
+def test_a_revoked_member_makes_its_clients_fail_over() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_voters(cluster)
+        await join_client(cluster, 3)
+        log: Any = cluster[3]._kernel.log
+        log.group._next_member = cluster[1].id
+        log.group._following.cancel()
+        await cluster.sleep(3.0)
+        assert log.followed == cluster[1].id
+
+        await cluster[0].auth.cluster.revoke_member(cluster[1].name)
+        await cluster.wait_until(lambda: log.followed not in (None, cluster[1].id), 1.0)
+
+    run(scenario, 4)
