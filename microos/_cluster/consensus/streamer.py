@@ -334,7 +334,8 @@ class StateStreamer:
     ) -> Iterator[tuple[FeedResponse, Index]]:
         machines = group.machines
         snapshot = _SharedSnapshot(machines, views.changes(machines, client))
-        for message in (*self._chunks(snapshot), FeedEntries(leader, ())):
+        messages: list[FeedResponse] = [*self._chunks(snapshot), FeedEntries(leader, ())]
+        for message in messages:
             yield message, snapshot.index
 
     def _entries_after(self, group: MemberGroup, position: Index) -> tuple[RaftEntry, ...]:
