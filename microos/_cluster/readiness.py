@@ -6,6 +6,7 @@ no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
@@ -149,19 +150,19 @@ class NodeReadiness:
 
     async def log_waiting(self) -> None:
         """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""
-        healthy_at, logged = self._clock.now(), ""
+        # The reason alternates as a client tries one member after another.
+        healthy_at, logged = self._clock.now(), deque[str](maxlen=16)
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             reason, now = self.reason(), self._clock.now()
             if not reason:
-                healthy_at, logged = now, ""
-            elif (
-                reason != logged and self.storage == "ok"
-            ):  # Storage problems are logged elsewhere.
+                healthy_at = now
+                logged.clear()
+            elif reason not in logged and self.storage == "ok":  # Storage has its own events.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
                     self._telemetry.emit("node", NodeNotReady(reason))
-                    logged = reason
+                    logged.append(reason)
 
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds

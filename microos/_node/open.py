@@ -38,6 +38,7 @@ from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._portal.node_thread import check_system
+from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter
@@ -150,7 +151,7 @@ def opener(
         chosen = settings.replace(**given)
     must_connect, key_store = False, None
     if chosen.client:
-        must_connect = not chosen.seeds
+        must_connect = not chosen.seeds and chosen.join_token is None
         if chosen.join_token is not None and chosen.data_dir is not None:
             from microos._storage.system import borrow_directory
 
@@ -360,12 +361,9 @@ async def _connect(node: Node, settings: Settings, *, must_connect: bool) -> Non
     Raises:
         NoMemberError: If `must_connect` is set and no member responded in time.
     """
-    clock = node._kernel.runtime.clock
-    deadline = clock.now() + CONNECT_TIMEOUT
     try:
         await node._kernel.readiness.wait_ready(CONNECT_TIMEOUT)
-        with clock.timeout_at(deadline):
-            await node._auth.own_token.has_tried.wait()
+        await node._auth.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
     except NoQuorumError as error:
         if must_connect:
             start = (

@@ -553,6 +553,11 @@ class Authorizer:
         """This service's own account, if it has one."""
         self.has_account = False
         """Whether an account is configured, even if there is currently no token for it."""
+        self.wait_for_token: Callable[[float], Awaitable[None]] | None = None
+        """Waits for the first attempt to obtain the account's token, within a timeout.
+
+        It is None once that attempt has ended, or if there is no account.
+        """
         self.known: Callable[[str], Identity | None] = lambda token: None
         """Looks up a token that has already been verified."""
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
@@ -767,6 +772,9 @@ class Authorizer:
         """
         if not self.is_known and not public:
             await in_node(self.learn(POLICY_LOAD_TIMEOUT))
+        if self.is_known and (wait_for_token := self.wait_for_token):
+            # The handler would otherwise access data as an unauthenticated service.
+            await in_node(wait_for_token(POLICY_LOAD_TIMEOUT))
         identity, token_error = self.known(token), ""
         if identity is None and token:
             identity, token_error = await in_node(self.identify(token))

@@ -143,6 +143,8 @@ class Auth(Handle):
                 `misdirected`. The rejection is recorded in the audit log.
             UnavailableError: If the token comes from the external provider (`oidc.issuer`), and the
                 key that signed it can't be downloaded (`provider`).
+            NoQuorumError: If this node has never joined the cluster, or is an untrusted client that
+                can't reach a member.
         """
         return await self._issuer.verify(token)
 

@@ -56,6 +56,7 @@ class AuthDriver(Handle):
         access.has_account = bool(settings.client_id)
         if settings.client_id:
             access.renewed = self.own_token.renewed
+            access.wait_for_token = self.own_token.wait_tried
         kernel.machines.register(self.log.machine, self._on_event)
         if kernel.keyring is not None:
             kernel.keyring.on_change.append(self._on_secrets_changed)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
+from microos._cluster.diagnostics import ClusterEstablished
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity
 from microos._security.keyring import DecryptionError, Keyring
@@ -123,13 +124,19 @@ class TokenIssuer:
         self._last_key_lookup = -inf
         self._had_leader = -inf
         """The last time at which this node is known to have had a leader."""
+        self._cluster_id = kernel.local.cluster_id.hex()
+        """The ID of the cluster that this node last joined, which outlasts a client's outage."""
+        kernel.telemetry.subscribe(ClusterEstablished, self._cluster_established)
         kernel.telemetry.subscribe(LeaderChanged, self._leader_changed)
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
         """Return the cluster's issuer name: `auth.issuer`, or else the cluster's label and ID."""
-        kernel = self._kernel
-        return self._settings.issuer or f"{kernel.settings.cluster}:{kernel.local.cluster_id.hex()}"
+        cluster_id = self._kernel.local.cluster_id.hex() or self._cluster_id
+        return self._settings.issuer or f"{self._kernel.settings.cluster}:{cluster_id}"
+
+    def _cluster_established(self, event: ClusterEstablished) -> None:
+        self._cluster_id = event.cluster
 
     def _leader_changed(self, event: LeaderChanged) -> None:
         if event.leader is None:
@@ -312,6 +319,9 @@ class TokenIssuer:
                 if self._clock.now() >= self._last_key_lookup + KEY_LOOKUP_INTERVAL:
                     self._last_key_lookup = self._clock.now()
                     await self._log.catch_up()
+            if not self._cluster_id:
+                reason = self._kernel.readiness.reason()
+                raise NoQuorumError(f"cannot verify tokens yet: {reason}") from None
         deadline = self._clock.now() + TIMEOUT
         while True:
             with suppress(tokens.UnconfirmedTokenError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from math import inf
 
 import msgspec
 import trio
@@ -64,11 +65,13 @@ class ServiceToken:
         """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
-        self._last_error = "the node has just started"
+        self._last_error = "the node has not finished joining the cluster"
         """The error message from the last failed renewal."""
 
     async def run(self) -> None:
         """Renew the token until the node stops."""
+        # An earlier attempt could fail, and leave a ready node without a token until the retry.
+        await self._kernel.readiness.wait_ready()
         while True:
             delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
@@ -88,9 +91,16 @@ class ServiceToken:
                 self._kernel.telemetry.emit(
                     "auth", ServiceTokenUnavailable(self._settings.client_id, self._last_error)
                 )
+            self._access.wait_for_token = None
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):
                 await self._must_renew.wait()
+
+    async def wait_tried(self, timeout: float) -> None:
+        """Wait for the first attempt. Without a leader it can't succeed, so don't delay calls."""
+        if timeout == inf or self._kernel.log.has_leader:
+            with self._clock.timeout_at(self._clock.now() + timeout):
+                await self.has_tried.wait()
 
     async def _issue(self) -> Identity:
         settings = self._settings

@@ -191,6 +191,8 @@ class Databases(Handle):
             ConflictError: If another node serves a different database under this name.
             RejectedError: If the database rejects requests, for example because the database file
                 has an invalid format.
+            UnauthorizedError: If this node's join token doesn't allow the service `db.NAME`, or if
+                the name is new and this node's account lacks the scope `microos:db:write`.
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
@@ -213,6 +215,7 @@ class Databases(Handle):
             raise ValueError(
                 f"this node already serves the database {name!r}; use a different name"
             )
+        self._kernel.members.require_allowed(f"db.{name}")
         self._served[name] = None
         served = ServedDatabase(
             self._kernel,

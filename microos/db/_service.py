@@ -45,6 +45,7 @@ from microos.errors import (
     ConflictError,
     MicroosError,
     RejectedError,
+    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
@@ -323,7 +324,13 @@ class ServedDatabase:
                     )
             return {**known, self.name: DatabaseAssignment(id, self._node)}
 
-        await self._assignments._update(change, CLAIM_TIMEOUT)
+        try:
+            await self._assignments._update(change, CLAIM_TIMEOUT)
+        except UnauthorizedError as error:
+            raise UnauthorizedError(
+                f"node {self._node!r} is not authorized to register the database {self.name!r}; "
+                "give its account (auth.client_id) the scope 'microos:db:write' for its first start"
+            ) from error
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the request queue's statistics for `node.statistics()`."""

@@ -30,7 +30,7 @@ from microos._cluster.statistics import QueueStatistics
 from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
 from microos.discovery._self_preservation import SelfPreservation
-from microos.errors import LimitError, RemoteProtocolError, UnauthorizedError
+from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 
 RECENT_DEATH_WINDOW = 60.0
@@ -285,14 +285,8 @@ class Discovery(Handle):
                 f"service name must be 1 to {limits.SERVICE_NAME_LENGTH} characters long, got "
                 f"{len(service)}"
             )
-        if not (
-            is_internal(service) or self._kernel.members.may_announce(self._kernel.node_id, service)
-        ):
-            raise UnauthorizedError(
-                f"this node is not authorized to announce {service!r}; create a join token with "
-                f"--service {service}, then restart the node with the new token and an empty data "
-                "directory"
-            )
+        if not is_internal(service):
+            self._kernel.members.require_allowed(service)
         if max(len(endpoints), len(schemas or ())) > limits.ENDPOINTS_PER_SERVICE:
             raise LimitError(
                 f"service {service!r} defines too many endpoints "
@@ -578,6 +572,8 @@ class Discovery(Handle):
     def _may_announce(self, member: GossipMember, service: str) -> bool:
         if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):
             return True
+        if self._kernel.local.is_untrusted:
+            return False  # It may not know the machine yet, and members report real violations.
         self._kernel.runtime.counters["admission.service"] += 1
         resource, reason = (
             f"cluster.announce/{service}",

@@ -338,6 +338,8 @@ class GroupConsumer:
         while not self._leases.stopping.is_reached:
             try:
                 with self._leases.stopping.cancels() as scope:
+                    if wait_for_token := self._kernel.access.wait_for_token:
+                        await wait_for_token(inf)
                     ttl = self._kernel.settings.sync.ttl
                     session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
                 if not scope.cancel_called:

@@ -54,7 +54,7 @@ def authenticate_bearer(authorization: str, scope: str | None, node: Any = None)
     Raises:
         UnauthorizedError: With the reason `no_token`, `unauthenticated` (the token is invalid) or
             `forbidden`.
-        UnavailableError: If the external provider's keys can't be downloaded.
+        UnavailableError: If the cluster or the external provider is needed, but unreachable.
     """
     kind, _, token = authorization.partition(" ")
     if kind.lower() != "bearer":

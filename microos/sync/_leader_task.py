@@ -89,6 +89,7 @@ class LeaderTasks:
 
     def __init__(self, kernel: Kernel, sync: Sync, tasks: Sequence[BoundLeaderTask]) -> None:
         self._sync = sync
+        self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._observe = kernel.runtime.observe
         self._stopping = kernel.shutdown.leases.stopping
@@ -104,6 +105,8 @@ class LeaderTasks:
             lease._must_stop = True
 
     async def _campaign(self, task: LeaderTask, run: Callable[..., Awaitable[Any]]) -> None:
+        if wait_for_token := self._access.wait_for_token:
+            await wait_for_token(math.inf)
         restarts = 0
         while True:
             started_at, reason, trace = self._clock.now(), "the function returned", ""

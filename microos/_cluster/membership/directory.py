@@ -12,7 +12,7 @@ from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import HealthAnnouncer, health_of
 from microos._cluster.membership.ring_membership import RingMembership
-from microos.errors import LimitError
+from microos.errors import LimitError, UnauthorizedError
 from microos.gossip.members import GossipMember, MemberState
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class MemberDirectory:
         self._notified_at = -inf
         self._is_notification_due = False
         self.gossip = gossip
-        gossip.on_change = self._throttle
+        gossip.on_change = self.changed
         self.health = HealthAnnouncer(gossip, self._clock)
         self.adverts = RingMembership(
             local.settings.ring,
@@ -102,6 +102,15 @@ class MemberDirectory:
         """Return whether a node's join token, if it has one, allows it to announce a service."""
         return self._keys is None or self._keys.may_announce(node_id, service)
 
+    def require_allowed(self, service: str) -> None:
+        """Raise `UnauthorizedError` unless this node may announce a service."""
+        if not self.may_announce(self._local.node_id, service):
+            raise UnauthorizedError(
+                f"this node is not authorized to announce {service!r}; create a join token with "
+                f"--service {service}, then restart the node with the new token and an empty data "
+                "directory"
+            )
+
     def announce(self, record: bytes) -> None:
         """Gossip a new service record for this node, replacing the previous one.
 
@@ -130,7 +139,8 @@ class MemberDirectory:
         member = self._keys.members.get(node_id) if self._keys is not None else None
         return member is not None and member.revoked > 0
 
-    def _throttle(self) -> None:
+    def changed(self) -> None:
+        """Run the `on_change` callbacks, which are throttled in large clusters."""
         excess = len(self.all()) - THROTTLE_ABOVE
         due = self._notified_at + THROTTLE_PER_MEMBER * excess
         if excess <= 0 or self._clock.now() >= due:

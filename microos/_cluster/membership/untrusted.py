@@ -114,7 +114,7 @@ class UntrustedClient:
         """Adopt the registered machines, and disconnect from revoked ones."""
         self._keys.apply_registry()
         self._transport.disconnect_unregistered()
-        self._changed.set()
+        self._members.changed()  # Services are listed only once their machine is known.
 
     async def leave(self) -> None:
         """Announce this client's departure, unless the cluster is unreachable."""

@@ -1,0 +1,135 @@
+"""A service with an account, while it starts and while its cluster is down."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+import microos
+from microos.auth._own_token import ServiceToken
+from microos.errors import NoQuorumError, UnauthorizedError, UnavailableError
+from microos.service import Service
+from microos.settings import AuthSettings
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+TAKE = microos.remote("stock.take", returns=int)
+
+
+def services(number: int) -> list[Service]:
+    stock = Service("stock")
+
+    @stock.rpc
+    async def take() -> int:
+        return await microos.current_node().kv.bucket("shelves", int).incr("book")
+
+    @stock.on("order.placed", group="stock", durable=True)
+    async def reserve(order: str) -> None: ...
+
+    @stock.leader_task
+    async def reorder() -> None:
+        await trio.Event().wait()
+
+    return {3: [stock], 4: [Service("web")]}.get(number, [])
+
+
+async def start(cluster: Cluster) -> None:
+    """Start three members, and `stock` as a client that only its account authorizes."""
+    await form_cluster(cluster, 1, 2)
+    await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
+    auth = cluster[0].auth
+    await auth.accounts.create("admin", scopes=["microos:admin"])
+    secret = await auth.accounts.create("stock", scopes=["stock"])
+    await auth.policy.allow("*/*", scope="stock")
+    await auth.policy.set_mode("enforce")
+    await join_client(
+        cluster, 3, "stock", auth=AuthSettings(client_id="stock", client_secret=secret)
+    )
+    await cluster[3].wait_ready()
+
+
+async def denials(cluster: Cluster) -> Any:
+    await cluster.sleep(2.0)
+    return (await cluster[0].monitor.denials()).denials
+
+
+def run(scenario: Any) -> None:
+    run_cluster(scenario, 5, settings=SETTINGS, services=services, first=0)
+
+
+def test_handlers_and_tasks_wait_for_the_first_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    issue = ServiceToken._issue
+
+    async def issue_slowly(self: ServiceToken) -> Any:
+        await self._clock.sleep_until(self._clock.now() + 0.5)
+        return await issue(self)
+
+    monkeypatch.setattr(ServiceToken, "_issue", issue_slowly)
+
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        await cluster.stop(3)
+        cluster.start(3)
+        taken = 0
+        while not taken:
+            await cluster.sleep(0.01)
+            with suppress(UnavailableError):
+                taken = await cluster[0].call(TAKE)
+
+        assert not await denials(cluster)
+
+    run(scenario)
+
+
+def test_a_client_finds_the_services_of_machines_that_joined_while_it_was_stopped() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        await cluster.stop(3)
+        await join_client(cluster, 4, "web")
+        cluster.start(3)
+
+        assert not await denials(cluster)
+        assert cluster[3].discovery.instances("web")
+
+    run(scenario)
+
+
+def test_an_outage_does_not_make_a_valid_token_invalid() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        token = await cluster[3].auth.token()
+        for number in range(3):
+            cluster.crash(number)
+        await cluster.sleep(60.0)
+        assert (await cluster[3].auth.introspect(token)) is not None
+
+        await cluster.stop(3)
+        cluster.start(3)
+        await cluster.sleep(11.0)
+        with pytest.raises(NoQuorumError, match="cannot verify"):
+            await cluster[3].auth.verify(token)
+        for number in range(3):
+            cluster.start(number)
+        await cluster[3].wait_ready()
+        assert (await cluster[3].auth.verify(token)).name == "stock"
+        assert not await denials(cluster)
+
+    run(scenario)
+
+
+def test_serving_a_database_names_what_is_missing_and_starts_nothing() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster, 1, 2)
+        await join_client(cluster, 4, "web", "db.shop")
+        with pytest.raises(UnauthorizedError, match=r"--service db\.other"):
+            await cluster[4].db.serve("other", "sqlite://")
+        with pytest.raises(UnauthorizedError, match=r"register the database .*microos:db:write"):
+            await cluster[4].db.serve("shop", "sqlite://")
+
+    run(scenario)
