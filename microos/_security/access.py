@@ -857,6 +857,11 @@ class Authorizer:
             )
         service = f"the service {source!r}" if source else "an application without a service"
         who = f"the account {name!r}" if name else service
+        if identity is None and acting is None and self.has_account:
+            raise UnauthorizedError(
+                f"{resource}: {who} is not authorized, because it has no token for its account; "
+                "check auth.client_id, auth.client_secret and the `auth.no_token` log entry"
+            )
         if scope is not None:
             raise UnauthorizedError(
                 f"{resource}: {who} is not authorized: the token lacks the required scope "

@@ -126,7 +126,9 @@ class ServiceToken:
         except UnauthorizedError as error:
             # If only the signing key has been revoked, the account keeps its permissions in this
             # process during the renewal, so that reads and watches aren't denied in the meantime.
-            if not isinstance(error, UnknownKeyError):
+            # So does an untrusted client, whose config would vanish from an anonymous view, and
+            # whose requests are authorized by members anyway.
+            if not (isinstance(error, UnknownKeyError) or self._kernel.local.is_untrusted):
                 self._access.own = None
             if self._is_valid.is_set():
                 self._is_valid = trio.Event()

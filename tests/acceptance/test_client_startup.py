@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -83,6 +84,30 @@ def test_handlers_and_tasks_wait_for_the_first_token(monkeypatch: pytest.MonkeyP
                 taken = await cluster[0].call(TAKE)
 
         assert not await denials(cluster)
+
+    run(scenario)
+
+
+def test_config_stays_readable_while_an_account_change_is_renewing_the_token() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start(cluster)
+        accounts, client = cluster[0].auth.accounts, cluster[3]
+        await client.config.set("stock.password", "hunter2", secret=True)
+        await accounts.update("stock", scopes=["stock", "temporary"])
+        await cluster.sleep(2.0)
+        token = await client.auth.token()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(accounts.update, "stock", scopes=["stock"]))
+            for _ in range(1000):
+                assert client.config.get("stock.password") == "hunter2"
+                await cluster.sleep(0.001)
+        assert await client.auth.token() != token
+
+        await accounts.delete("stock")
+        await cluster.sleep(1.0)
+        with pytest.raises(UnauthorizedError, match="no token for its account"):
+            client.config.get("stock.password")
 
     run(scenario)
 
