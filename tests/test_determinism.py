@@ -88,7 +88,6 @@ EXEMPT = {
         "declarations, which are the same for all nodes of a process",
     ),
     "_admin/doctor.py": ("_format_utc", "formats a given time"),
-    "_admin/operations/node_statistics.py": ("_rights", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),

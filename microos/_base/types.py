@@ -81,6 +81,11 @@ def is_untrusted(node_id: str) -> bool:
     return node_id[15:16] == "-"
 
 
+def client_name_suffix(node_id: str) -> str:
+    """Return the end of an untrusted client's name, which identifies its machine and process."""
+    return f"-{node_id[16:24]}-{node_id[:4]}"
+
+
 def registered_id(node_id: str) -> NodeId:
     """Return the ID under which a node's key is registered: its own, or its machine's."""
     return NodeId(node_id[16:] if is_untrusted(node_id) else node_id)

@@ -17,8 +17,8 @@ REDACTED = "REDACTED"
 # patterns are compiled on first use, to keep startup fast.
 _USERINFO = r'://[^\s/"\\]+@'
 _SECRET_PARAMETER = (
-    r"(?i)([?&](?=[\w.-]{0,40}(?:pass|pwd|secret|token|key|sig|auth|credential|code|jwt|session))"
-    r"""[\w.-]{1,60}=)[^\s&#"'\\]+"""
+    r"(?i)([?&#;](?=[\w.-]{0,40}(?:pass|pwd|secret|token|key|sig|auth|credential|code|jwt|session))"
+    r"""[\w.-]{1,60}=)(?:[^\s&#"'\\]|'(?=\w))+"""
 )
 
 
@@ -26,7 +26,7 @@ def redact_urls(text: str) -> str:
     """Redact the userinfo and secret query parameters of all URLs and request paths in a text."""
     if "://" in text:
         text = re.sub(_USERINFO, f"://{REDACTED}@", text)
-    return re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text) if "?" in text else text
+    return re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text) if "?" in text or "#" in text else text
 
 
 def redact_url(url: str) -> str:

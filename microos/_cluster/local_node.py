@@ -7,10 +7,12 @@ from contextlib import nullcontext
 
 import msgspec
 
+from microos._base.limits import NAME_LENGTH
 from microos._base.types import (
     Address,
     BootId,
     NodeId,
+    client_name_suffix,
     is_untrusted,
     parse_address,
     untrusted_node_id,
@@ -120,8 +122,9 @@ async def open_local_node(
         raise
     if machine is not None:
         node_id, remembered = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id), None
-        name = f"{settings.name or machine.name}-{node_id[:4]}"
         service = service or "".join(machine.services[:1])
+        suffix = client_name_suffix(node_id)
+        name = (settings.name or service or "client")[: NAME_LENGTH - len(suffix)] + suffix
     elif settings.name and (settings.client or settings.raft.observer):
         name += f"-{node_id[:4]}"  # Several processes may share the configured name.
     secret = settings.secret

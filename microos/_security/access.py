@@ -40,7 +40,7 @@ from typing import Annotated, Any, Literal, NoReturn
 import msgspec
 
 from microos._base import limits
-from microos._base.types import NodeId
+from microos._base.types import NodeId, client_name_suffix
 from microos._security.audit import AuditRecord
 from microos.errors import MicroosError, UnauthorizedError
 
@@ -505,8 +505,7 @@ def current_client() -> str:
 
 def is_client_name(node_name: str) -> bool:
     """Return whether a node name may be that of the untrusted client that this code is serving."""
-    # This only prevents mistakes, because a client chooses both its name and the start of its ID.
-    return node_name.endswith(f"-{current_client()[:4]}")
+    return node_name.endswith(client_name_suffix(current_client()))
 
 
 @contextmanager
@@ -551,6 +550,8 @@ class Authorizer:
         """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
         """This service's own account, if it has one."""
+        self.has_enabled_enforcement = False
+        """Whether this trusted process turned enforcement on, which mustn't lock it out."""
         self.has_account = False
         """Whether an account is configured, even if there is currently no token for it."""
         self.wait_for_token: Callable[[float], Awaitable[None]] | None = None
@@ -649,6 +650,8 @@ class Authorizer:
             who.source or identity or token_error or (self.has_account and actor.get() is None)
         ):
             return  # A trusted process with neither a service nor an account is an operator's tool.
+        if self.has_enabled_enforcement and actor.get() is None:
+            return
         if identity is not None and identity.audience:
             # The service that received this token could otherwise replay it against the cluster.
             audience = ", ".join(sorted(identity.audience))

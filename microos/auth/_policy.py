@@ -12,6 +12,7 @@ from microos._security.access import (
     Decision,
     EnforcementMode,
     Rule,
+    actor,
     check_resource,
     check_scope_name,
 )
@@ -154,6 +155,9 @@ class AccessPolicy(Handle):
                 "administrators; create one with `microos account create NAME --scope "
                 "microos:admin`"
             )
+        is_own_change = not (self._is_untrusted or self._access.has_account or actor.get())
+        if mode == "enforce" and is_own_change:
+            self._access.has_enabled_enforcement = True
         await self._log.submit(SetPolicyMode(self._log.audit_context(), mode), timeout)
 
     @any_thread

@@ -572,7 +572,7 @@ class Events(Handle):
                 raise ValueError(f"retention: the quota for {topic!r} is too large: {quota}")
         command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
         if command != SetRetention():
-            self._access.require_scope("event.retention", "microos:event:write")
+            command.authorize(self._access)
         return await self._store.set_retention(command, timeout=timeout)
 
 

@@ -25,7 +25,7 @@ import msgspec
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.types import SessionId, pack_position
-from microos._security.access import Authorizer, is_client_name
+from microos._security.access import ADMIN, Authorizer, is_client_name
 from microos.errors import LimitError, OverloadedError
 from microos.event._chunk import EventChunk, decode_chunk
 from microos.event._ids import IdWindow, IdWindowSnapshot
@@ -64,6 +64,13 @@ class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
     size: _Number | None = None
     quotas: dict[str, _Number] = {}
     """Topics that aren't listed keep their current quota. A value of 0 removes the quota."""
+
+    def authorize(self, access: Authorizer) -> None:
+        """Raise `UnauthorizedError` unless the actor may delete the events that this affects."""
+        affects_all = access.guards_data and (self.seconds, self.size) != (None, None)
+        access.require_scope("event.retention", ADMIN if affects_all else "microos:event:write")
+        for topic in self.quotas:
+            access.require("event.write", topic)
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
@@ -335,9 +342,10 @@ class EventMachine(TypedMachine[Command, Result, _EventLogSnapshot]):
                     if not (access.runs(origin) or is_client_name(origin)):
                         # A database's outbox relays the events of other services.
                         access.require_scope("event.publish", "microos:event:write")
+            case SetRetention() if command == SetRetention():
+                access.require_scope("event.retention", "microos:event:read")
             case SetRetention():
-                kind = "read" if command == SetRetention() else "write"
-                access.require_scope("event.retention", f"microos:event:{kind}")
+                command.authorize(access)
             case _:
                 super().authorize(command, access)
 

@@ -12,7 +12,7 @@ import trio
 
 import microos
 from microos._node.node import Node
-from microos._security.access import Actor, actor
+from microos._security.access import Actor, actor, on_behalf_of
 from microos.errors import UnauthorizedError
 from microos.service._service import Service
 from microos.service._stream import Stream
@@ -255,3 +255,32 @@ def test_a_running_stream_ends_when_a_rule_denies_it() -> None:
                 await anext(items)
 
     run_cluster(scenario, 2, seed=11, settings=SETTINGS, services=lambda i: [service] * i)
+
+
+def test_only_the_service_that_turned_enforcement_on_may_still_administer() -> None:
+    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
+        await orders.auth.policy.set_mode("enforce")
+        await cluster.sleep(0.5)
+
+        await orders.auth.accounts.create("ann")
+        with pytest.raises(UnauthorizedError):
+            await billing.auth.policy.set_mode("enforce")
+        with pytest.raises(UnauthorizedError):
+            await billing.auth.accounts.create("bob")
+
+    run(scenario, 20)
+
+
+def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
+    async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
+        secret = await orders.auth.accounts.create("ann", scopes=["microos:event:write"])
+        ann = await orders.auth.verify((await orders.auth.issue("ann", secret)).access_token)
+        await orders.auth.policy.allow("event.write/order.*")
+        await orders.auth.policy.set_mode("enforce")
+
+        with on_behalf_of(Actor(ann)):
+            await orders.event.retention(quotas={"order.placed": 10**6})
+            await rejected(orders.event.retention(quotas={"salary.paid": 1}))
+            await rejected(orders.event.retention(seconds=1))
+
+    run(scenario, 21)

@@ -63,10 +63,12 @@ def test_a_client_cannot_pose_as_a_member_or_a_database_or_discredit_others() ->
 
         health = HealthAdvert("ready", failing=(1,))
         lie = AnnounceClient(node_id, local.boot, "n1", local.address, "", b"", health, False)
-        await client.log.execute(ClientRoster, lie, timeout=5.0)
+        with pytest.raises(UnauthorizedError, match="attributed to another node"):
+            await client.log.execute(ClientRoster, lie, timeout=5.0)
+        await client.log.execute(ClientRoster, replace(lie, name=local.name), timeout=5.0)
         await member.log.barrier(timeout=5.0)
         [listed] = [each for each in member.members.all() if each.node_id == node_id]
-        assert (listed.name, health_of(listed)) == (node_id, HealthAdvert("ready"))
+        assert health_of(listed) == HealthAdvert("ready")
 
         # A token without a list of services allows all of them, except for databases.
         may_announce = partial(member.members.may_announce, node_id)
@@ -85,7 +87,9 @@ def test_a_machine_stays_within_its_quotas(monkeypatch: pytest.MonkeyPatch) -> N
         client, bucket = cluster[2]._kernel, cluster[2].kv.bucket("carts", int)
         await bucket.put("ann", 1)
         local, health = client.local, HealthAdvert()
-        entry = AnnounceClient(local.node_id, local.boot, "", local.address, "", b"", health, False)
+        entry = AnnounceClient(
+            local.node_id, local.boot, local.name, local.address, "", b"", health, False
+        )
 
         monkeypatch.setattr(limits, "CLIENT_PROCESSES_MAX", 0)
         with pytest.raises(LimitError):

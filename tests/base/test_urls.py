@@ -28,6 +28,8 @@ from microos.service._external import health_check
         ("no postgresql://shop:p@s?s@db/shop.", "no postgresql://REDACTED@db/shop."),
         ("'https://h/?page=2&X-Amz-Signature=s'", "'https://h/?page=2&X-Amz-Signature=REDACTED'"),
         ("GET /callback?code=s&state=1 HTTP/1.1", "GET /callback?code=REDACTED&state=1 HTTP/1.1"),
+        ("'https://h/#access_token=it's'", "'https://h/#access_token=REDACTED'"),
+        ("https://h/?page=1;token=s", "https://h/?page=1;token=REDACTED"),
         ("https://h/users/ann@example.com? key=1", "https://h/users/ann@example.com? key=1"),
     ],
 )

@@ -267,13 +267,7 @@ class GossipDriver:
             self._next_change = now + CHANGE_INTERVAL
         self._gossiped = members
         if self._reported:
-            names = {member.name for member in members}
-            reported = (
-                # An untrusted client must not be mistaken for the member whose name it has chosen.
-                replace(m, name=m.node_id) if m.is_client and m.name in names else m
-                for m in self._reported.values()
-            )
-            members = tuple(sorted((*members, *reported), key=attrgetter("node_id")))
+            members = tuple(sorted((*members, *self._reported.values()), key=attrgetter("node_id")))
         self.members = members
         self._by_id = {member.node_id: member for member in members}
         self.on_change()

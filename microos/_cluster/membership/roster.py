@@ -104,6 +104,7 @@ class ClientRoster(TypedMachine[AnnounceClient, None, _RosterState]):
         caller = actor.get()
         if caller is None or caller.client != command.node_id:
             access.reject("cluster.announce", "a client may only announce itself")
+        access.require_own_name("cluster.announce", command.name)
 
     def execute(
         self, command: AnnounceClient, session: SessionId, stamp: CommandStamp, events: list[object]
