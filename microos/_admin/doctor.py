@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -58,8 +59,15 @@ RESTART_THRESHOLD = 5
 and more than twice per instance.
 """
 
-REPORTED_EVENTS = ("links.files_exhausted", "node.loop_blocked", "node.threads_stuck")
-"""Log events that indicate problems which don't show up in a node's statistics."""
+REPORTED_EVENTS = {
+    "links.files_exhausted": RECENT_WINDOW,
+    "node.loop_blocked": RECENT_WINDOW,
+    "node.threads_stuck": RECENT_WINDOW,
+    "auth.no_token": 15.0,  # It is logged again on every retry.
+}
+"""Log events that indicate problems which don't show up in a node's statistics, and the seconds for
+which each is reported.
+"""
 
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
@@ -129,6 +137,12 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
             )
         return f"`microos-node --join {self.own.address} --data-dir DIR`"
 
+    def inspection(self, node: NodeSnapshot) -> str:
+        """Return how to inspect a node. With join tokens, it rejects commands over TCP."""
+        if self.has_tokens:
+            return f"check the log of the process at {node.address}"
+        return f"run `microos status --node {node.address}`"
+
 
 async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnapshot:
     """Collect the state of all nodes.
@@ -147,7 +161,9 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         under_replicated, memory = store.under_replicated, store.bytes_kept / store.bytes_max
         is_paused = bool(ring.paused)
         owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
-        groups = tuple(await node.event.groups())
+        # Hiding the groups whose topics the caller can't read would give a false all-clear.
+        is_untrusted = node._kernel.local.is_untrusted
+        groups = tuple(await (node.event.groups() if is_untrusted else node.event._all_groups()))
     except MicroosError as error:
         last_error = str(error)
     durable, loss = DurableUsage(), node.kv.last_loss()
@@ -177,7 +193,6 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
             )
     since = started_at - RECENT_WINDOW
     lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
-    logged = {(line.node, line.text): line for line in lines if line.time > since}
     changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
     starts = Counter(change.service for change in changes if change.kind == "created")
     # After disaster recovery, the lost replica owners are missing from the member list, so only
@@ -195,11 +210,17 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         last_error,
         bool(node.auth.cluster.machines()),
         memory,
-        tuple(line for (_, event), line in logged.items() if event in REPORTED_EVENTS),
+        reported_lines(lines, started_at),
         dict(starts),
         durable,
         loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
     )
+
+
+def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
+    """Return each node's latest line for each of `REPORTED_EVENTS`, unless it is too old."""
+    recent = (line for line in lines if line.time > now - REPORTED_EVENTS.get(line.text, -inf))
+    return tuple({(line.node, line.text): line for line in recent}.values())
 
 
 def diagnose(snapshot: ClusterSnapshot) -> list[DoctorFinding]:
@@ -313,14 +334,14 @@ def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         if node.state != "dead" and node.usage is None:
             yield _critical(
                 f"{node.name} is not responding",
-                f"run `microos status --node {node.address}`; if that fails, restart the node",
+                f"{snapshot.inspection(node)}; if it is stuck, restart the node",
             )
         # Without a Raft leader, every node fails its readiness check, and `_check_leader` already
         # reports the root cause.
         elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
             yield _critical(
                 f"{node.name} is not ready: {node.usage.reason}",
-                f"run `microos status --node {node.address}`",
+                snapshot.inspection(node),
             )
 
 

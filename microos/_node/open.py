@@ -29,7 +29,7 @@ from microos._base import forks
 from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
-from microos._cluster.admission.credentials import OpenKeyStore
+from microos._cluster.admission.credentials import FILE, OpenKeyStore
 from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
@@ -44,7 +44,7 @@ from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter
 from microos._telemetry.metric_registry import MetricFamily, registry
 from microos._telemetry.span_recorder import recorders
-from microos.errors import NoMemberError, NoQuorumError, UnavailableError
+from microos.errors import NoMemberError, NoQuorumError, SettingsError, UnavailableError
 from microos.log._output import log_node_event
 from microos.service import _current as current
 from microos.service._service import Service
@@ -156,6 +156,13 @@ def opener(
             from microos._storage.system import borrow_directory
 
             key_store = partial(borrow_directory, chosen.data_dir / "client")
+        elif chosen.data_dir is not None and (chosen.data_dir / "client" / FILE).exists():
+            raise SettingsError(
+                [
+                    f"join_token: must be set, because {chosen.data_dir} holds the credential of a "
+                    "client that joined with a token; keep using that token even after it is spent"
+                ]
+            )
         chosen = chosen._for_client(os.environ)  # det: only without seeds
     chosen.validate()
     check_system()

@@ -559,6 +559,8 @@ class Authorizer:
 
         It is None once that attempt has ended, or if there is no account.
         """
+        self.token_error = ""
+        """Why the last attempt to obtain the account's token failed, if it did."""
         self.known: Callable[[str], Identity | None] = lambda token: None
         """Looks up a token that has already been verified."""
         self.verify: Callable[[str], Awaitable[Identity]] = _unverified
@@ -615,7 +617,8 @@ class Authorizer:
             if acting is not None and acting.client:
                 self.reject(f"{operation}/{name}", "it is internal to microos")
         elif self.guards_data:
-            who = acting or Actor(self.own, self.source)
+            token_error = "" if self.own else self.token_error
+            who = acting or Actor(self.own, self.source, token_error=token_error)
             for source in who.sources:
                 self.check(f"{operation}/{name}", source, who.identity, token_error=who.token_error)
 

@@ -65,8 +65,6 @@ class ServiceToken:
         """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
         """Set when the token must be replaced early."""
-        self._last_error = "the node has not finished joining the cluster"
-        """The error message from the last failed renewal."""
 
     async def run(self) -> None:
         """Renew the token until the node stops."""
@@ -76,6 +74,7 @@ class ServiceToken:
             delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
                 own = self._access.own = await self._issue()
+                self._access.token_error = ""
                 self._issued.append(own.token)
                 if self._kernel.local.is_untrusted:
                     # What this client may read depends on its token.
@@ -87,10 +86,9 @@ class ServiceToken:
             except MicroosError as error:
                 if isinstance(error, UnauthorizedError) and not self._is_valid.is_set():
                     self._access.own = None
-                self._last_error = str(error)
-                self._kernel.telemetry.emit(
-                    "auth", ServiceTokenUnavailable(self._settings.client_id, self._last_error)
-                )
+                account = self._settings.client_id
+                self._access.token_error = _describe_failure(account, str(error))
+                self._kernel.telemetry.emit("auth", ServiceTokenUnavailable(account, str(error)))
             self._access.wait_for_token = None
             self.has_tried.set()
             with self._clock.timeout_at(self._clock.now() + delay):
@@ -152,8 +150,10 @@ class ServiceToken:
                 await self._is_valid.wait()
             return self._access.own.token
         raise UnavailableError(
-            f"could not obtain a token for service account {self._settings.client_id!r}: "
-            f"{self._last_error}"
+            self._access.token_error
+            or _describe_failure(
+                self._settings.client_id, "the node has not finished joining the cluster"
+            )
         )
 
     async def renewed(self, rejected: str, deadline: float) -> str:
@@ -169,3 +169,7 @@ class ServiceToken:
             await self._is_valid.wait()
         own = self._access.own
         return "" if own is None or own.token == rejected else own.token
+
+
+def _describe_failure(account: str, reason: str) -> str:
+    return f"could not obtain a token for service account {account!r}: {reason}"

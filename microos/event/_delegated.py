@@ -30,7 +30,7 @@ from microos.event._store import READ_WAIT, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     check_topic,
-    may_read,
+    may_see,
     rejecting_invalid_topics,
     require_read,
     require_write,
@@ -188,7 +188,7 @@ class DelegatedOperations:
             group
             for group in groups
             if (group.name in known and access.runs(known[group.name].service))
-            or all(may_read(access, pattern) for pattern in group.patterns)
+            or all(may_see(access, pattern) for pattern in group.patterns)
         ]
 
 

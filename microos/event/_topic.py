@@ -123,6 +123,16 @@ def may_read(access: Authorizer, topic: str) -> bool:
     return True
 
 
+def may_see(access: Authorizer, topic: str) -> bool:
+    """Like `may_read`, but for filtering a list, so no denial is recorded."""
+    return all(
+        actor.get() is None or access.has_scope("event.search", _platform_scope(name))
+        if name.startswith(PLATFORM_PREFIX)
+        else access.may_see("event.read", name)
+        for name in _with_sources(topic)
+    )
+
+
 def awaits_token(access: Authorizer) -> bool:
     """Return whether this process is between tokens, so that it would skip readable events."""
     return access.guards_data and access.has_account and access.own is None and not actor.get()
@@ -133,8 +143,12 @@ def _require_read(access: Authorizer, topic: str) -> None:
         if not name.startswith(PLATFORM_PREFIX):
             access.require("event.read", name)
         elif actor.get() is not None:
-            names_data = name.startswith(("microos.config.", "microos.lock."))
-            access.require_scope("event.search", ADMIN_READ if names_data else "microos:node:read")
+            access.require_scope("event.search", _platform_scope(name))
+
+
+def _platform_scope(topic: str) -> str:
+    names_data = topic.startswith(("microos.config.", "microos.lock."))
+    return ADMIN_READ if names_data else "microos:node:read"
 
 
 def require_write(access: Authorizer, topic: str) -> None:

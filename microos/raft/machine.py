@@ -168,6 +168,10 @@ class TypedMachine(ABC, Generic[C, R, S]):
         """
         return self._empty_state()
 
+    def is_urgent_for(self, client_id: str) -> bool:
+        """Return whether a client needs its next view immediately, rather than in a batch."""
+        return True
+
     def authorize_encoded(self, command: bytes, access: Authorizer) -> None:
         self.authorize(self._decode_command(command), access)
 

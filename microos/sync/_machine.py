@@ -336,6 +336,11 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
         return _LockTableSnapshot(FencingToken(last_token), tuple(locks))
 
+    def is_urgent_for(self, client_id: str) -> bool:
+        """Only waiters are in a hurry, and a view per client and handover would be expensive."""
+        queues = (lock.waiters.values() for lock in self._locks.values() if lock.waiters)
+        return any(waiter.client_id == client_id for queue in queues for waiter in queue)
+
     # Snapshots and invariants.
 
     def dump(self) -> _LockTableSnapshot:

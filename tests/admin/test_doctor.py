@@ -17,6 +17,7 @@ from microos._admin.doctor import (
     DoctorFinding,
     NodeSnapshot,
     diagnose,
+    reported_lines,
     take_snapshot,
 )
 from microos._cluster.membership.ring_membership import RingAdvert
@@ -213,6 +214,14 @@ def test_a_lost_node_is_not_reported_as_running_an_older_version() -> None:
     )
 
     assert found.problem == "d is dead but still owns replicas"
+
+
+def test_a_missing_token_is_reported_only_while_the_node_keeps_logging_it() -> None:
+    events = "auth.no_token", "node.loop_blocked", "gossip.died"
+    lines = tuple(LogLine(0.0, "warning", "microos", event, {}, node="c") for event in events)
+
+    assert reported_lines(lines, 10.0) == lines[:2]
+    assert reported_lines(lines, 60.0) == lines[1:2]
 
 
 def test_the_queried_node_may_have_the_wrong_clock() -> None:

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from microos._admin.cluster_view import ClusterView, Period, milliseconds
 from microos._admin.registry import AdminCaller, view
+from microos._base.types import registered_id
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -82,7 +83,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
             services=[f"{each.service} {each.version}".strip() for each in cluster.served[name]],
             raft_role=_role(cluster, name),
             slots=slots[member.node_id],
-            rights=rights.get(member.node_id, ""),
+            rights=rights.get(registered_id(member.node_id), ""),
             cpu=cpu[-1] if cpu else None,
         )
         if report is not None:
@@ -97,7 +98,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
 
 def _rights(machine: AdmittedMachine) -> str:
     services = ", ".join(machine.services) or "all services"
-    return f"may register {services}"
+    return f"{'untrusted client that ' * machine.is_client}may register {services}"
 
 
 def _role(cluster: ClusterView, name: str) -> RaftRoleName:

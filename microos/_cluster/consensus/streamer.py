@@ -11,7 +11,8 @@ acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
 Entries that only their submitter is waiting for, such as those of an uncontended lock, are batched
 so that their cost doesn't grow with the number of followers. After each message, a stream holds
 them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
-read barrier from the stream's follower.
+read barrier from the stream's follower. An untrusted client also receives the handovers of
+contended locks in batches, unless it is waiting for a lock itself.
 """
 
 from __future__ import annotations
@@ -260,6 +261,10 @@ class StateStreamer:
                     for message, after in messages:
                         await results.send(encode(message))
                         stream.position = after
+                    if views is None:
+                        await self._wait_batch(group, stream, leader)
+                    else:
+                        await self._wait_view_batch(group, stream, views)
                     await self._wait_due(group, stream, leader)
             finally:
                 if self._progress.get(call.caller) is stream:
@@ -279,12 +284,28 @@ class StateStreamer:
             busiest[-1].cancel()
         return self._streams.open(machine_id)
 
-    async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
-        """Wait until the stream's next message is due."""
+    async def _wait_batch(
+        self, group: MemberGroup, stream: _StreamProgress, leader: NodeId
+    ) -> None:
+        """Wait for the next batch, or for an entry that the follower may be waiting for."""
         awaited = max(stream.wanted, group.consensus.last_public)
         if awaited <= stream.position and leader == group.leader:
             with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
                 await group.consensus.wait_public_progress()
+
+    async def _wait_view_batch(
+        self, group: MemberGroup, stream: _StreamProgress, views: ClientViews
+    ) -> None:
+        """Like `_wait_batch`, for an untrusted client."""
+        with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
+            while stream.wanted <= stream.position and not (
+                group.consensus.last_public > stream.position
+                and views.is_urgent(group.machines, stream.position)
+            ):
+                await group.consensus.wait_public_progress()
+
+    async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
+        """Wait until there is something to send that no response is about to deliver."""
         position = stream.position
         while (position, leader) == (group.machines.applied, group.leader):
             await group.consensus.wait_progress()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 from microos._base.codec import encode
-from microos._base.types import NodeId
+from microos._base.types import Index, NodeId
 from microos._cluster.consensus.machines import MachineRegistry
 from microos._security.access import Actor, Authorizer, on_behalf_of
 from microos.raft.composite import CompositeMachine
@@ -30,6 +30,12 @@ class ClientViews:
         self._inputs: dict[int, object] = {}
         """What each machine's last view was computed from."""
         self._digests: dict[int, bytes] = {}
+        self._urgent: dict[int, bool] = {}
+
+    def is_urgent(self, machines: CompositeMachine, position: Index) -> bool:
+        """Return whether a change after `position` must not wait for the client's next batch."""
+        changes = machines.changed_at.items()
+        return any(index > position and self._urgent.get(number) for number, index in changes)
 
     def changes(self, machines: CompositeMachine, client: Actor) -> list[bytes]:
         """Return the chunks that bring the client up to date. Cost: O(changed machines' state)."""
@@ -41,6 +47,7 @@ class ClientViews:
             if self._inputs.get(number) == inputs:
                 continue
             self._inputs[number] = inputs
+            self._urgent[number] = machine.is_urgent_for(client.client)
             with on_behalf_of(client):
                 view = encode(machine.view(access))
             if (digest := sha256(view).digest()) != self._digests.get(number):

@@ -49,7 +49,11 @@ DIAL_STAGGER = 0.1
 RETRY_DELAY = 0.25
 """Seconds to wait after a failure."""
 
-_PROBLEMS = REJECTIONS | {"service": "the join token doesn't allow this process's first service"}
+_PROBLEMS = REJECTIONS | {
+    "service": "the join token doesn't allow this process's first service",
+    "unauthenticated": "this client doesn't know the node's key; if all members that it knows have "
+    "been replaced, start it with an empty data directory and a new join token",
+}
 
 _decode_changes: Decoder[MemberChanges] = Decoder(MemberChanges)
 
@@ -193,7 +197,7 @@ class UntrustedClient:
         registered = (m.address for m in machines if not (m.is_client or m.revoked))
         addresses = sorted({*self._seeds.addresses(), *members, *registered})
         found: list[NodeId] = []
-        problems: dict[Address, str] = {}
+        problems: list[tuple[bool, str]] = []
 
         async def dial(address: Address) -> None:
             result = await self._transport.links.dial(address, None, TIMEOUT)
@@ -202,13 +206,15 @@ class UntrustedClient:
                 found.append(node_id)
                 nursery.cancel_scope.cancel()
             reason = result.outcome.removeprefix("rejected:")
-            problems[address] = _PROBLEMS.get(reason, f"connection failed ({reason})")
+            problem = _PROBLEMS.get(reason, f"connection failed ({reason})")
+            # List rejections first, because members that are long gone stay registered.
+            problems.append((reason not in _PROBLEMS, f"{address}: {problem}"))
 
         self._local.runtime.random("members").shuffle(addresses)
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(dial, address)
                 await self._clock.sleep_until(self._clock.now() + DIAL_STAGGER)
-        reasons = (f"{address}: {problem}" for address, problem in sorted(problems.items())[:3])
+        reasons = (problem for _, problem in sorted(problems)[:3])
         self._keys.admission_error = "" if found else "; ".join(reasons)
         return found[0] if found else None

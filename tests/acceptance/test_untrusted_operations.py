@@ -1,0 +1,145 @@
+"""What operators see of untrusted clients, and what those clients cost a member."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import microos
+from microos._admin.doctor import diagnose, take_snapshot
+from microos._admin.operations.node_statistics import list_nodes
+from microos._admin.registry import AdminCaller
+from microos._cluster.consensus.streamer import BATCH_INTERVAL
+from microos._security.access import Actor, current_client, on_behalf_of
+from microos.errors import SettingsError, UnauthorizedError
+from microos.service import Service
+from microos.settings import AuthSettings, Settings
+from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+
+def services(number: int) -> list[Service]:
+    orders = Service("orders")
+
+    @orders.on("placed", group="orders", durable=True)
+    async def handle(order: int) -> None: ...
+
+    @orders.leader_task
+    async def sweep() -> None:
+        await trio.sleep_forever()
+
+    return [orders] * (number == 1)
+
+
+def run(scenario: Any, nodes: int = 2) -> None:
+    run_cluster(scenario, nodes, settings=SETTINGS, services=services, first=0)
+
+
+async def enforce(cluster: Cluster) -> AuthSettings:
+    """Bootstrap a cluster whose data only the account `orders` may use, and return its settings."""
+    await form_cluster(cluster)
+    auth = cluster[0].auth
+    await auth.accounts.create("admin", scopes=["microos:admin"])
+    secret = await auth.accounts.create("orders", scopes=["orders"])
+    await auth.policy.allow("*/*", scope="orders")
+    await auth.policy.set_mode("enforce")
+    return AuthSettings(client_id="orders", client_secret=secret)
+
+
+async def problems(cluster: Cluster) -> str:
+    """Return what `microos doctor` reports to a caller without a token."""
+    with on_behalf_of(Actor(None, kind="exempt")):
+        snapshot = await take_snapshot(cluster[0], cluster[0]._kernel.runtime.clock, 1.0)
+    return "\n".join(finding.problem for finding in diagnose(snapshot))
+
+
+def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_lag() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await join_client(cluster, 1, "orders", auth=await enforce(cluster))
+        await cluster[1].wait_ready(5.0)
+        await cluster.sleep(2.0)
+        assert await cluster[0].event.groups() == []
+        assert [node._kernel.runtime.counters["access.denied"] for node in cluster.nodes] == [0, 0]
+        kernel = cluster[0]._kernel
+        caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
+        rows = await list_nodes(cluster[0], caller=caller)
+        assert rows[1].rights == "untrusted client that may register orders"
+
+        with on_behalf_of(Actor(cluster[1]._kernel.access.own)):
+            await cluster.stop(1)
+            await cluster[0].event.topic("placed", int).publish(1)
+        assert "consumer group orders has no consumers" in await problems(cluster)
+
+    run(scenario)
+
+
+def test_a_wrong_client_secret_is_reported_as_the_cause_of_denials() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await enforce(cluster)
+        wrong = AuthSettings(client_id="orders", client_secret="wrong")
+        await join_client(cluster, 1, "orders", auth=wrong)
+        await cluster[1].wait_ready(5.0)
+
+        with pytest.raises(UnauthorizedError, match="incorrect account name or secret"):
+            await cluster[1].kv.bucket("carts", int).put("ann", 1)
+
+    run(scenario)
+
+
+def test_a_client_that_missed_the_replacement_of_all_members_says_so() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1, "orders")
+        await cluster.stop(1)
+        token = await cluster[0].auth.cluster.create_join_token()
+        cluster.start(2, seeds=(), bootstrap="seeds", join_token=token)
+        await cluster.wait_until(lambda: is_ready(cluster, 2), 10.0)
+        cluster.crash(0)
+
+        cluster.start(1, seeds=(str(cluster[2]._kernel.local.address),))
+        await cluster.sleep(5.0)
+
+        assert "an empty data directory and a new join token" in cluster[1].statistics().reason
+
+    run(scenario, 3)
+
+
+def test_a_clients_credential_is_not_ignored_when_its_token_is_missing(tmp_path: Path) -> None:
+    (tmp_path / "client").mkdir()
+    (tmp_path / "client" / "member").touch()
+
+    with pytest.raises(SettingsError, match="join_token: must be set"):
+        microos.open(client=True, settings=Settings(data_dir=tmp_path))
+
+
+def test_a_contended_lock_is_handed_over_immediately_but_batched_for_other_clients() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        for number in (1, 2, 3):
+            await join_client(cluster, number)
+        machine: Any = cluster[0].sync._machine
+        view, views, clock = machine.view, Counter[str](), cluster[0]._kernel.runtime.clock
+        machine.view = lambda access: views.update([current_client()]) or view(access)
+
+        async def contend(number: int) -> None:
+            for _ in range(25):
+                async with cluster[number].sync.lock("busy"):
+                    await cluster.sleep(BATCH_INTERVAL / 10)
+
+        started = clock.now()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(contend, 1)
+            nursery.start_soon(contend, 2)
+        intervals = (clock.now() - started) / BATCH_INTERVAL
+
+        assert intervals < 15
+        assert 0 < views[cluster[3].id] <= 2 * intervals  # Other changes also end a batch.
+
+    run(scenario, 4)
