@@ -13,7 +13,7 @@ import sys
 from _thread import allocate_lock
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
@@ -226,13 +226,14 @@ class BlockingFrontEnd(FrontEnd):
             )
         if not runs_in_caller(coroutine):
             return self._run(coroutine, -1)
-        token = current_front_end.set(self)
+        # Use a copy of the context, so that an exception from a signal handler can't leave the
+        # operation's span current.
+        context = copy_context()
+        context.run(current_front_end.set, self)
         try:
-            coroutine.send(None)  # It never suspends, because `submit` and data paths block.
+            context.run(coroutine.send, None)  # It never suspends: `submit` and data paths block.
         except StopIteration as ended:
             return ended.value
-        finally:
-            current_front_end.reset(token)
         raise AssertionError(f"{coroutine!r} is marked with `in_caller` but was suspended")
 
     async def submit(self, coroutine: Coroutine[Any, Any, Any]) -> Any:

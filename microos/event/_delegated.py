@@ -17,7 +17,6 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.exceptions import public_error_name
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._security.access import Authorizer
@@ -36,7 +35,6 @@ from microos.event._topic import (
     require_write,
 )
 from microos.event._transient import MessageFailed
-from microos.raft.machine import CommandRejected
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
@@ -101,13 +99,14 @@ class DelegatedOperations:
         self._store = store
         self._machine = machine
         self._publish_dead_letter = publish_dead_letter
-        decode_count: Decoder[int | CommandRejected] = Decoder(int | CommandRejected)
+        decode_count: Decoder[int] = Decoder(int)
         self._dead_letters = MemberQuery(
             kernel,
             "microos.event.dead_letter",
             Decoder[_DeadLetterRequest](_DeadLetterRequest),
             decode_count,
-            lambda request: _count_or_rejection(self._copy_event(request)),
+            self._copy_event,
+            final=RejectedError,
             authorize=self._authorize_dead_letter,
         )
         self._retries = MemberQuery(
@@ -115,7 +114,8 @@ class DelegatedOperations:
             "microos.event.retry",
             Decoder[_RetryRequest](_RetryRequest),
             decode_count,
-            lambda request: _count_or_rejection(retry(request.topic, request.timeout)),
+            lambda request: retry(request.topic, request.timeout),
+            final=RejectedError,
             wait=READ_WAIT,
             authorize=self._authorize_retry,
         )
@@ -136,7 +136,7 @@ class DelegatedOperations:
         request = _DeadLetterRequest(
             group, topic, stored.position, partition, letter.attempts, reason
         )
-        if not _unwrap(await self._dead_letters.query(request, self._clock.now() + READ_WAIT)):
+        if not await self._dead_letters.query(request, self._clock.now() + READ_WAIT):
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
             self._kernel.runtime.observe("messages", MessageFailed(group, topic, problem))
 
@@ -170,7 +170,7 @@ class DelegatedOperations:
         """Have a member run `Events.retry`."""
         await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
         request = _RetryRequest(topic, min(timeout, READ_WAIT))
-        return _unwrap(await self._retries.query(request, self._clock.now() + timeout + READ_WAIT))
+        return await self._retries.query(request, self._clock.now() + timeout + READ_WAIT)
 
     def _authorize_retry(self, request: _RetryRequest) -> None:
         with rejecting_invalid_topics():
@@ -196,17 +196,3 @@ def require_retry(access: Authorizer, topic: str) -> None:
     """Raise `UnauthorizedError` unless the caller may republish a topic's dead letters."""
     require_write(access, topic)
     require_read(access, [topic + DEAD_LETTER_SUFFIX])
-
-
-async def _count_or_rejection(operation: Awaitable[int]) -> int | CommandRejected:
-    """Return a rejection as a value, because `MemberQuery` would retry an exception."""
-    try:
-        return await operation
-    except RejectedError as error:
-        return CommandRejected(public_error_name(error), error.reason, str(error))
-
-
-def _unwrap(result: int | CommandRejected) -> int:
-    if isinstance(result, CommandRejected):
-        raise result.to_error()
-    return result

@@ -453,11 +453,11 @@ AnyRingResponse = (
     | ListSlotResponse
     | FetchKeysResponse
     | CoordinateResponse
-    | DelegateResponse
     | MultiReadResponse
     | MultiWriteResponse
     | ScanKeysResponse
     | KeyChangesResponse
+    | DelegateResponse
 )
 
 

@@ -359,7 +359,8 @@ def test_no_setting_disables_tls_verification() -> None:
     words = ("insecure", "verify", "plain", "skip", "trust", "tls")
     source = (ROOT / "_net" / "tls.py").read_text(encoding="utf-8")
 
-    assert [name for name in _FIELD_TYPES if any(word in name for word in words)] == []
+    suspicious = [name for name in _FIELD_TYPES if any(word in name for word in words)]
+    assert suspicious == ["http.trusted_proxies"]  # This one only affects forwarding headers.
     assert "settings" not in source
     assert source.count("verify_mode") == source.count("verify_mode = ssl.CERT_REQUIRED") == 1
 

@@ -10,6 +10,7 @@ from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.membership.ring_ownership import NUMBER
+from microos._security.access import Authorizer
 from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._kv import Kv
@@ -34,6 +35,7 @@ class FakeKernel:
     def __init__(self) -> None:
         # This object stands in for every part of the kernel.
         self.members = self.ring = self.log = self
+        self.access = Authorizer("", lambda denial: None)
         self.state = RingState()
         for number, boot in enumerate((1, 2), 1):
             members = (member(A, 1), member(B, 1), member(C, boot))

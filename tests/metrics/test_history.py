@@ -57,6 +57,7 @@ class Recorded:
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=self.clock),
             telemetry=SimpleNamespace(metrics=registry),
+            settings=SimpleNamespace(client=True),
             calls=SimpleNamespace(serve=lambda name, handler: None),
             tasks=SimpleNamespace(on_start=lambda task: None),
         )

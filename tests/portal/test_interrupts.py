@@ -16,6 +16,7 @@ import microos
 from microos import blocking
 from microos._base import shared_state
 from microos._portal.proxy import handle_of
+from microos._telemetry.span_recorder import current_span
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.data_paths import data_connections
 from tests.proc.processes import eventually
@@ -94,6 +95,7 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
             break
 
     assert step > 30
+    assert current_span() is None
     assert max(runs.values(), default=1) == 1
     assert client.call(charge, id := next(ids)) == id
     counts.put("a", -1)

@@ -28,7 +28,13 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
-from microos.errors import MicroosError, NoQuorumError, UnauthorizedError, UnavailableError
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
 from microos.rpc.messages import LONG_POLL
 
 Q = TypeVar("Q")
@@ -60,6 +66,7 @@ class MemberQuery(Generic[Q, R]):
             function, only trusted nodes can use the endpoint.
         redact: Removes from a response whatever the current actor, an untrusted client, may not
             read. `respond` itself runs without an actor.
+        final: The errors that are raised to the caller instead of being retried on another member.
     """
 
     def __init__(
@@ -73,6 +80,7 @@ class MemberQuery(Generic[Q, R]):
         wait: float = 0.0,
         authorize: Callable[[Q], None] | None = None,
         redact: Callable[[R], R] = lambda response: response,
+        final: type[RejectedError] = UnauthorizedError,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -84,6 +92,7 @@ class MemberQuery(Generic[Q, R]):
         self._decode_response = decode_response
         self._respond = respond
         self._wait = wait
+        self._final = final
         self._serving = CancelScopes()
         if not kernel.settings.client:
             kernel.calls.serve(endpoint, self._serve)
@@ -114,7 +123,7 @@ class MemberQuery(Generic[Q, R]):
                 body = encode(request)
                 reply = await kernel.calls.attempt(member, self._endpoint, body, until, flags=flags)
                 return self._decode_response(reply.body)
-            except UnauthorizedError:
+            except self._final:
                 raise
             except MicroosError as error:
                 self._chooser.report_failure(member)
