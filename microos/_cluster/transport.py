@@ -163,10 +163,14 @@ class NodeTransport:
     def disconnect_unregistered(self) -> None:
         """Close the connections to all machines that have been revoked or removed."""
         assert self._registered is not None
-        for node_id in self.links.connected():
+        for node_id in self._connected():
             machine = self._registered.machine_of(node_id)
             if machine is None or machine.revoked:
                 self.links.close(node_id, "unregistered" if machine is None else "revoked")
+
+    def _connected(self) -> list[NodeId]:
+        """Return the nodes that have a link or a data connection, which may outlive its link."""
+        return sorted({*self.links.outboxes(), *self.links.data.node_ids()})
 
     def other_clusters(self) -> tuple[str, ...]:
         """Return the name and address of a node from each foreign cluster seen recently."""
@@ -199,7 +203,7 @@ class NodeTransport:
             return objection
         if is_untrusted(hello.node_id):
             # A client can invent any number of node IDs, and would use up the members' links.
-            others = [n for n in self.links.connected() if n != hello.node_id]
+            others = [n for n in self._connected() if n != hello.node_id]
             siblings = [*map(registered_id, others)].count(registered_id(hello.node_id))
             if siblings >= limits.CLIENT_PROCESSES_MAX:
                 return "too_many_processes"
@@ -247,7 +251,7 @@ class NodeTransport:
                     diagnostic.node_id
                 ):
                     # A revoked member rarely receives the log entry, so it can't tell its clients.
-                    for client_id in filter(is_untrusted, self.links.connected()):
+                    for client_id in filter(is_untrusted, self._connected()):
                         self.links.close(client_id, "leave")
             case DuplicateNodeId() if diagnostic.is_older and not self._is_copy:
                 self._is_copy = True

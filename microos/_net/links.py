@@ -297,11 +297,6 @@ class LinkManager:
         peer = self._peers.get(node_id)
         return peer is not None and peer.link is not None and boot in (None, peer.link.boot)
 
-    def connected(self) -> list[NodeId]:
-        """Return the nodes that have a link or a data connection, which may outlive its link."""
-        linked = {node_id for node_id, peer in self._peers.items() if peer.link is not None}
-        return sorted(linked | self.data.node_ids())
-
     def outboxes(self) -> dict[NodeId, FrameQueue]:
         """Return the outbox of every connected peer, keyed by node ID."""
         peers = sorted(self._peers.items())
@@ -690,7 +685,8 @@ class LinkManager:
         """
         if channel is Channel.CONTROL:
             raise RemoteProtocolError("the CONTROL channel isn't allowed on a link between nodes")
-        if self._accepts_input(link):
+        peer = self._peers.get(link.node_id)
+        if peer is not None and peer.accept_input(link):
             self.on_frame(channel, link.node_id, link.boot, body)
 
     def _calls(self, link: PeerLink, bodies: list[bytes]) -> None:
@@ -699,20 +695,9 @@ class LinkManager:
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
         """
-        if self._accepts_input(link):
-            self.on_calls(link.node_id, link.boot, bodies)
-
-    def _accepts_input(self, link: PeerLink) -> bool:
-        """Return whether a connection's process is still linked, and if so, reset its backoff.
-
-        A replaced connection lingers. After `LinkLost`, its frames would arrive without the service
-        that identifies their sender, and possibly after that sender has been revoked.
-        """
         peer = self._peers.get(link.node_id)
-        if peer is None or peer.link is None or peer.link.boot != link.boot:
-            return False
-        peer.reset_backoff()
-        return True
+        if peer is not None and peer.accept_input(link):
+            self.on_calls(link.node_id, link.boot, bodies)
 
     def _malformed(self, link: PeerLink) -> None:
         self._foreign(link.stream.peer, "malformed")

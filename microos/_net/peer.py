@@ -122,6 +122,17 @@ class Peer:
         self._failures += 1
         self._failed_at = address
 
+    def accept_input(self, link: PeerLink) -> bool:
+        """Return whether a connection's process is still linked, and if so, reset the backoff.
+
+        A replaced connection lingers. After `LinkLost`, its frames would arrive without the service
+        that identifies their sender, and possibly after that sender has been revoked.
+        """
+        if self.link is None or self.link.boot != link.boot:
+            return False
+        self.reset_backoff()
+        return True
+
     def reset_backoff(self) -> None:
         """Reset the reconnect backoff, because the peer is known to be alive."""
         self._failures = 0

@@ -61,7 +61,7 @@ def test_a_handshake_cannot_outlast_a_revocation(number: int) -> None:
         await cluster[0].auth.cluster.revoke_member(cluster[number].name)
         await connection.stream.send_all(link_frame(UseLink()))
         await cluster.sleep(0.5)
-        assert cluster[number].id not in cluster[0]._kernel.transport.links.connected()
+        assert cluster[number].id not in cluster[0]._kernel.transport._connected()
 
     run(scenario, 4)
 
@@ -115,7 +115,7 @@ def test_a_client_that_pretends_to_leave_stays_revocable_until_it_is_disconnecte
         sessions.get = hang
         sessions._renew = lambda ids: None
         await cluster.wait_until(lambda: len(cluster[0].auth.cluster.machines()) == 1, 120.0)
-        assert not member.transport.links.connected()
+        assert not member.transport._connected()
 
     run(scenario, 4)
 
@@ -128,7 +128,7 @@ def test_a_machine_can_be_revoked_by_an_id_that_another_has_chosen_as_its_name()
         await join_client(cluster, 2, name=machine_id)
         await cluster[0].auth.cluster.revoke_member(machine_id)
         assert [each.is_revoked for each in cluster[0].auth.cluster.machines()].count(True) == 1
-        assert cluster[0]._kernel.transport.links.connected() == [cluster[2].id]
+        assert cluster[0]._kernel.transport._connected() == [cluster[2].id]
 
     run(scenario, 3)
 

@@ -56,6 +56,7 @@ def interrupt_at(step: int, error: BaseException, operation: Callable[[], object
             raise error
 
     was_raised = False
+    gc.disable()  # Python would ignore an exception in a finalizer or a collector callback.
     sys.setprofile(trace)
     try:
         operation()
@@ -65,6 +66,7 @@ def interrupt_at(step: int, error: BaseException, operation: Callable[[], object
             raise
     finally:
         sys.setprofile(None)
+        gc.enable()
     assert was_raised == (next(calls) > step), f"the exception at call {step} was swallowed"
     return was_raised
 

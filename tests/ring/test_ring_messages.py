@@ -20,9 +20,7 @@ from microos.ring.messages import (
     CompareDigestsRequest,
     CoordinateRequest,
     CoordinateResponse,
-    DelegatedGet,
     DelegatedResult,
-    DelegatedScan,
     FetchKeysRequest,
     Increment,
     KeyReadRequest,
@@ -133,8 +131,7 @@ def strategy_for(kind: type[msgspec.Struct]) -> st.SearchStrategy[msgspec.Struct
 
 FIELDS["coordinator"] = st.text(max_size=32)
 FIELDS["id"] = st.none() | st.tuples(FIELDS["coordinator"], u64, u64)
-FIELDS["consistency_one"] = st.booleans()
-FIELDS["work"] = st.tuples(st.builds(DelegatedGet, names) | st.builds(DelegatedScan, names, names))
+FIELDS["declined"] = st.lists(names, max_size=4).map(tuple)
 FIELDS["results"] = st.tuples(st.builds(DelegatedResult, versions, st.none() | entries))
 FIELDS["request"] = strategy_for(CoordinateRequest)
 
@@ -161,7 +158,7 @@ def test_responses_round_trip_as_plain_messagepack(message: Any) -> None:
 
 def test_kinds_are_numbered_as_documented() -> None:
     tags = [kind.__struct_config__.tag for kind in REQUESTS]
-    assert tags == [*range(1, 10), 11, *range(13, 20)]
+    assert tags == [*range(1, 10), 11, *range(13, 19)]
     assert [kind.__struct_config__.tag for kind in RESPONSES] == [1, 2, 3, 4, 6, 8, 9, 10, 11, 12]
     assert all(kind.__struct_fields__[:3] == ("boot", "revision", "stamp") for kind in REQUESTS)
     assert all(kind.__struct_fields__[:3] == ("code", "revision", "stamp") for kind in RESPONSES)
