@@ -854,7 +854,10 @@ class Authorizer:
         is_command = acting is not None and acting.is_command
         is_application = "/" in resource and not is_command and not token_error
         if identity is None and not is_application:
-            setting = f"set auth.client_id and auth.client_secret for the service {source!r}, or "
+            verb = "check" if token_error else "set"
+            setting = (
+                f"{verb} auth.client_id and auth.client_secret for the service {source!r}, or "
+            )
             raise UnauthorizedError(
                 f"{resource}: {token_error or 'a token is required, but none was sent'}; "
                 f"{setting * bool(source)}obtain a token with `microos token issue ACCOUNT`",
@@ -863,11 +866,6 @@ class Authorizer:
             )
         service = f"the service {source!r}" if source else "an application without a service"
         who = f"the account {name!r}" if name else service
-        if identity is None and acting is None and self.has_account:
-            raise UnauthorizedError(
-                f"{resource}: {who} is not authorized, because it has no token for its account; "
-                "check auth.client_id, auth.client_secret and the `auth.no_token` log entry"
-            )
         if scope is not None:
             raise UnauthorizedError(
                 f"{resource}: {who} is not authorized: the token lacks the required scope "

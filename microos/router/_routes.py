@@ -150,6 +150,7 @@ class Routes(Handle):
             return {**others, service: new_shares} if new_shares else others
 
         await self._value.update(change, timeout=timeout)
+        self._router._split(self.all())  # The caller's next call could overtake the watch.
 
     async def _run(self) -> None:
         """Keep the router's splits up to date, and roll back failing canaries."""

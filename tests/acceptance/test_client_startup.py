@@ -106,7 +106,7 @@ def test_config_stays_readable_while_an_account_change_is_renewing_the_token() -
 
         await accounts.delete("stock")
         await cluster.sleep(1.0)
-        with pytest.raises(UnauthorizedError, match="no token for its account"):
+        with pytest.raises(UnauthorizedError, match="could not obtain a token"):
             client.config.get("stock.password")
 
     run(scenario)

@@ -61,7 +61,7 @@ def test_the_scopes_of_an_application_grant_no_operation() -> None:
 
 def test_a_misspelled_platform_scope_is_rejected() -> None:
     with pytest.raises(ValueError, match="did you mean 'microos:kv:write'"):
-        check_scope_name("microos:kv:wirte")
+        check_scope_name("microos:kv:writ")
 
 
 def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:

@@ -57,6 +57,8 @@ class Members:
 
     def add_queues(self, queues: Any) -> None: ...
 
+    def require_allowed(self, service: str) -> None: ...
+
     def may_announce(self, node: str, service: str) -> bool:
         return True
 
