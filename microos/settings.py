@@ -41,7 +41,15 @@ from microos._base.fields import (
     to_commented_toml,
     unknown_field_error,
 )
-from microos._base.types import DEFAULT_NODE, Address, is_loopback, is_secure_url, parse_address
+from microos._base.types import (
+    DEFAULT_NODE,
+    Address,
+    PortRange,
+    is_loopback,
+    is_secure_url,
+    parse_address,
+    parse_port_range,
+)
 from microos.errors import SettingsError
 
 __all__ = [
@@ -664,12 +672,16 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     bind: str = _DEFAULT_BIND
-    """The IP address and port to listen on, for both TCP and UDP. Port 0 picks a free port."""
+    """The IP address and port to listen on, for both TCP and UDP. Port 0 picks any free port. With
+    a range such as `10.0.0.5:7950-7959`, each process takes the first free port, so that several
+    workers can share the setting.
+    """
 
     advertise: str = ""
     """The IP address and port to advertise to other nodes. Set this if the node is reachable at a
-    different address than `bind`, for example behind NAT or when bound to 0.0.0.0. If the port is
-    0, the bound port is used.
+    different address than `bind`, for example behind NAT. If the port is 0 or omitted, the bound
+    port is used. If `bind` has a port range, a range of the same length maps each port to the one
+    at the same offset.
     """
 
     seeds: tuple[str, ...] = ()
@@ -704,7 +716,7 @@ class Settings(Section, frozen=True, kw_only=True):
     """Whether this node runs in client mode. A client stores no keys, never votes and doesn't
     replicate the Raft log, and it is removed from the member list as soon as it stops. Use client
     mode for scripts, and for services that leave storage and voting to dedicated nodes. Clients
-    ignore `bootstrap` and the `bind` port. A client with a `join_token` is untrusted, and keeps the
+    ignore `bootstrap`. A client with a `join_token` is untrusted, and keeps the
     credential that its workers share in `data_dir`; other clients ignore `data_dir`.
     """
 
@@ -712,7 +724,7 @@ class Settings(Section, frozen=True, kw_only=True):
     """The directory for the node's identity, Raft log and snapshots. If unset, this state is kept
     in memory and the node joins as a new member after each restart. An application's workers can
     share the directory; together they form one member with one vote, which uses the configured
-    `name` and `bind` port.
+    `name` and the first `bind` port.
     """
 
     leave_on_stop: bool = False
@@ -831,7 +843,8 @@ class Settings(Section, frozen=True, kw_only=True):
                 family, *_, address = getaddrinfo(to.host, to.port, type=SOCK_DGRAM)[0]
                 with socket(family, SOCK_DGRAM) as probe:
                     probe.connect(address)
-                    found = Address(probe.getsockname()[0], parse_address(bind.value).port)
+                    ports = parse_port_range(bind.value)
+                    found = PortRange(probe.getsockname()[0], ports.first, ports.last)
                 given["bind"] = SourcedValue(str(found), "default")
         settings = _apply_to_preset(given, errors)
         errors += settings._validation_errors()
@@ -852,8 +865,12 @@ class Settings(Section, frozen=True, kw_only=True):
         settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
-    def _for_client(self, environment: Mapping[str, str]) -> "Settings":
-        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set."""
+    def _for_client(self, environment: Mapping[str, str], *, serves: bool = False) -> "Settings":
+        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set.
+
+        Args:
+            serves: Whether the client provides services, and therefore needs a predictable port.
+        """
         seeds = self._with_token().seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
@@ -862,16 +879,37 @@ class Settings(Section, frozen=True, kw_only=True):
                     parse_address(seed)
             except ValueError as error:
                 raise SettingsError([f"MICROOS_NODE: {error}"]) from error
-        return self._on_any_port().replace(
+        try:
+            settings, (bind, _) = self, self._port_ranges()
+        except ValueError:
+            raise SettingsError(list(_validate_bind(self))) from None
+        # A client that shares its settings with a daemon must not take the port while that is down.
+        if (first := str(Address(bind.host or "127.0.0.1", bind.first))) in seeds:
+            if serves and bind.first == bind.last:
+                raise SettingsError(
+                    [
+                        f"bind: {first} is the address of a seed, so this client can't serve calls "
+                        "there; set `bind` to another port, or to a range such as "
+                        f"{PortRange(bind.host, bind.first, min(bind.first + 9, 65535))}"
+                    ]
+                )
+            settings = self._without_first_port()
+        return settings.replace(
             client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
         )
 
-    def _on_any_port(self) -> "Settings":
-        """Return these settings without a fixed port, so that several processes can use them."""
-        return self.replace(
-            bind=str(Address(parse_address(self.bind).host, 0)),
-            advertise=self.advertise and str(Address(parse_address(self.advertise).host, 0)),
+    def _port_ranges(self) -> tuple[PortRange, PortRange]:
+        """Return `bind` and `advertise`. If only one of them has ports, both use these ports."""
+        bind, advertise = parse_port_range(self.bind), parse_port_range(self.advertise)
+        return _or_ports_of(bind, advertise), _or_ports_of(advertise, bind)
+
+    def _without_first_port(self) -> "Settings":
+        """Return these settings with the rest of their ports, or with any port if none is left."""
+        bind, advertise = (
+            PortRange(each.host, *((each.first + 1, each.last) if each.first < each.last else ()))
+            for each in self._port_ranges()
         )
+        return self.replace(bind=str(bind), advertise=self.advertise and str(advertise))
 
     @property
     def _uses_tokens(self) -> bool:
@@ -905,6 +943,10 @@ class Settings(Section, frozen=True, kw_only=True):
         Secrets are omitted. Otherwise, loading the returned TOML reproduces these settings exactly.
         """
         return _TOML_HEADER + to_commented_toml(self)
+
+
+def _or_ports_of(own: PortRange, other: PortRange) -> PortRange:
+    return own if own.first else PortRange(own.host, other.first, other.last)
 
 
 _FIELD_TYPES = field_types(Settings)
@@ -1037,7 +1079,9 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
     changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
     preset = given.get("preset")
     if preset is None:
-        chosen = "local" if is_loopback(changes.get("bind", _DEFAULT_BIND)) else "lan"
+        chosen = (
+            "local" if is_loopback(changes.get("bind", _DEFAULT_BIND).partition("-")[0]) else "lan"
+        )
     else:
         chosen = preset.value
         if not isinstance(chosen, str) or chosen not in _PRESETS:
@@ -1100,16 +1144,13 @@ def _validate_node(settings: Settings) -> Iterator[str]:
             "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a', with no empty segments, "
             f"got {settings.ring.zone!r}"
         )
-    for name, address in (("bind", settings.bind), *(("seeds", seed) for seed in settings.seeds)):
+    yield from _validate_bind(settings)
+    for seed in settings.seeds:
         try:
-            port = parse_address(address).port
+            if parse_address(seed).port == 0:
+                yield f"seeds: expected an address with a nonzero port, got {seed!r}"
         except ValueError as error:
-            yield f"{name}: {error}"
-        else:
-            if name == "seeds" and port == 0:
-                yield f"seeds: expected an address with a nonzero port, got {address!r}"
-            elif name == "bind":
-                yield from _validate_bind(settings)
+            yield f"seeds: {error}"
     if settings.secret is not None:
         yield from _validate_secret(settings.secret)
     if settings.event.backend:
@@ -1199,8 +1240,15 @@ def _validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
 
 
 def _validate_bind(settings: Settings) -> Iterator[str]:
-    address = parse_address(settings.bind)
-    host, port = address.host, address.port
+    try:
+        bind = parse_port_range(settings.bind)
+    except ValueError as error:
+        yield f"bind: {error}"
+        return
+    if bind.host == settings.bind.strip("[]"):
+        yield f"bind: expected HOST:PORT, got {settings.bind!r}"
+        return
+    host, port = bind.host, bind.first
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -1212,13 +1260,13 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         yield f"bind: expected an IP address, got the hostname {host!r}; {advice}"
         return
     if settings.advertise:
-        yield from _validate_advertise(settings.advertise)
+        yield from _validate_advertise(settings.advertise, bind)
     elif ipaddress.ip_address(host).is_unspecified:
         yield (
             f"bind: other nodes cannot connect to {host}; set advertise to a routable address of "
             f"this machine, such as 10.0.0.5:{port}"
         )
-    if is_loopback(settings.bind):
+    if ipaddress.ip_address(host).is_loopback:
         return
     # The bind address is reachable from other machines, which could intercept or forge unencrypted
     # traffic. Unrelated nodes that use the default cluster label could also join by accident.
@@ -1235,15 +1283,21 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         )
 
 
-def _validate_advertise(text: str) -> Iterator[str]:
+def _validate_advertise(text: str, bind: PortRange) -> Iterator[str]:
     try:
-        is_usable = not ipaddress.ip_address(parse_address(text).host).is_unspecified
+        advertise = parse_port_range(text)
+        is_usable = not ipaddress.ip_address(advertise.host).is_unspecified
     except ValueError:
         is_usable = False
     if not is_usable:
         yield (
-            f"advertise: expected an IP address and port reachable from other nodes, got {text!r}; "
-            "use the form 10.0.0.5:7946"
+            f"advertise: expected an IP address reachable from other nodes, got {text!r}; use the "
+            "form 10.0.0.5, 10.0.0.5:7946 or 10.0.0.5:7950-7959"
+        )
+    elif advertise.first and bind.first and len(advertise.ports) != len(bind.ports):
+        yield (
+            f"advertise: expected as many ports as in bind ({len(bind.ports)}), got {text!r}; "
+            "use a range of the same length, or omit the port to advertise the one that is bound"
         )
 
 

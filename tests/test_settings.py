@@ -97,9 +97,9 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
         )
         for address in ("10.0.0.5:0", "[2001:db8::5]:80"):
             Settings.load(None, {}, bind=bind, advertise=address, **open_node)
-    for wrong in ("10.0.0.5", "0.0.0.0:1", "example.com:80", ":1"):
+    for wrong in ("10.0.0.5:", "0.0.0.0:1", "example.com:80", ":1"):
         (message,) = validation_errors(advertise=wrong)
-        assert f"got {wrong!r}; use the form 10.0.0.5:7946" in message
+        assert f"got {wrong!r}; use the form 10.0.0.5, 10.0.0.5:7946" in message
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("5m", 300), ("1h", 3600), ("2", 2)])

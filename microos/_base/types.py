@@ -13,6 +13,7 @@ in a signed 64-bit column.
 import ipaddress
 import re
 from collections.abc import MutableSequence, Sequence
+from contextlib import suppress
 from typing import Any, NewType, Protocol, TypeVar
 
 import msgspec
@@ -148,6 +149,43 @@ def parse_address(text: str) -> Address:
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
         raise ValueError(f"expected HOST:PORT, got {text!r}")
     return Address(host, int(port))
+
+
+class PortRange(msgspec.Struct, frozen=True):
+    """A host and its consecutive ports, as in the `bind` and `advertise` settings.
+
+    The host may be empty, and port 0 stands for any port.
+    """
+
+    host: str
+    first: int = 0
+    last: int = 0
+
+    @property
+    def ports(self) -> range:
+        return range(self.first, self.last + 1)
+
+    def __str__(self) -> str:
+        start = str(Address(self.host, self.first))
+        return start if self.first == self.last else f"{start}-{self.last}"
+
+
+def parse_port_range(text: str) -> PortRange:
+    """Parse `HOST:PORT` or `HOST:FIRST-LAST`. Either the host or the ports may be omitted.
+
+    Raises:
+        ValueError: If the string is malformed, or the range is empty or includes port 0.
+    """
+    match = re.fullmatch(r"(\[[^\[\]]+\]|[^:\[\]]*)(?::([0-9]{1,5})(?:-([0-9]{1,5}))?)?", text)
+    if match is None:
+        with suppress(ValueError):
+            return PortRange(str(ipaddress.IPv6Address(text)))
+    else:
+        first = int(match[2] or 0)
+        last = int(match[3] or first)
+        if last == first == 0 or 0 < first <= last <= 65535:
+            return PortRange(match[1].strip("[]"), first, last)
+    raise ValueError(f"expected HOST:PORT or HOST:FIRST-LAST, got {text!r}")
 
 
 class RandomSource(Protocol):

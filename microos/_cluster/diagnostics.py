@@ -145,6 +145,27 @@ class TakeoverFailed(msgspec.Struct, frozen=True):
     reason: str
 
 
+class RandomPortChosen(msgspec.Struct, frozen=True):
+    """This client listens on a random port, because the ports in `bind` are in use."""
+
+    _logged_as = ("info", "random_port")
+
+    port: int
+    reason: str
+
+
+class WorkerPortMissing(msgspec.Struct, frozen=True):
+    """This worker listens on a random port, because `bind` has only the port of the member."""
+
+    _logged_as = ("warning", "worker_port_missing")
+
+    bind: str
+    advice: str = (
+        "this worker listens on a random port, which a firewall or port mapping won't let through; "
+        "set `bind` to a range (HOST:FIRST-LAST) with a port for each worker"
+    )
+
+
 class NoLocalSocket(msgspec.Struct, frozen=True):
     """This node has no Unix socket, so even local admin commands need the cluster secret."""
 

@@ -14,7 +14,6 @@ from microos._base.types import (
     NodeId,
     client_name_suffix,
     is_untrusted,
-    parse_address,
     untrusted_node_id,
 )
 from microos._cluster.admission.credentials import (
@@ -99,8 +98,9 @@ async def open_local_node(
     files = await NodeFiles.load(runtime, settings.cluster)
     log = await files.recover()
     remembered = await files.remembered()
-    listener, udp = await bind(runtime.network, parse_address(settings.bind))
-    address, node_id = _advertised(listener.address, settings), files.identity.node_id
+    needs_port = bool(service) or not settings.client
+    listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
+    node_id = files.identity.node_id
     name = settings.name or f"node-{node_id[:4]}"
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
     try:
@@ -145,10 +145,3 @@ async def open_local_node(
         listeners=[listener] if local is None else [listener, local],
         udp=udp,
     )
-
-
-def _advertised(bound: Address, settings: Settings) -> Address:
-    if not settings.advertise:
-        return bound
-    advertised = parse_address(settings.advertise)
-    return Address(advertised.host, advertised.port or bound.port)

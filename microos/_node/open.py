@@ -107,7 +107,7 @@ def open(
         NoMemberError: If the node is a client without seeds and no member responds. A client with
             seeds starts anyway and keeps trying.
         SettingsError: If any settings are invalid. No socket has been opened.
-        UnavailableError: If the port is in use.
+        UnavailableError: If every port in `bind` is in use.
         ShutdownError: On exit, if the node stopped before it had handed over its data. This error
             replaces a cancellation, Ctrl-C or `sys.exit(0)`, and is attached as a note to any other
             exception.
@@ -163,7 +163,7 @@ def opener(
                     "client that joined with a token; keep using that token even after it is spent"
                 ]
             )
-        chosen = chosen._for_client(os.environ)  # det: only without seeds
+        chosen = chosen._for_client(os.environ, serves=bool(services))  # det: only without seeds
     chosen.validate()
     check_system()
     report = _make_observer(observe)

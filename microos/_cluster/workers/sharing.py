@@ -20,8 +20,8 @@ from math import inf
 
 import trio
 
-from microos._base.types import Address, NodeId, parse_address
-from microos._cluster.diagnostics import DirectoryTakenOver, TakeoverFailed
+from microos._base.types import Address, NodeId, is_loopback, parse_port_range
+from microos._cluster.diagnostics import DirectoryTakenOver, TakeoverFailed, WorkerPortMissing
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_ownership import OwnershipMachine
 from microos._cluster.workers.siblings import (
@@ -61,7 +61,7 @@ class DirectorySharing:
         if siblings.parent is not None and settings.seeds and not settings.ring.zone:
             # Workers on the same host share a failure domain, so treat each host as a zone to
             # spread replicas across hosts.
-            host = parse_address(settings.advertise or settings.bind).host
+            host = parse_port_range(settings.advertise or settings.bind).host
             settings = settings.replace(ring={"zone": host})
         self.member_settings = settings
         self._siblings = siblings
@@ -69,9 +69,11 @@ class DirectorySharing:
         self._has_had_siblings = False
 
     def observer_settings(self) -> Settings:
-        """Return the settings of a worker's own node while a sibling holds the directory."""
-        settings = self.member_settings
-        return settings._on_any_port().replace(
+        """Return the settings of a worker's own node while a sibling holds the directory.
+
+        The first port is left to the member, so that it keeps its address after a takeover.
+        """
+        return self.member_settings._without_first_port().replace(
             seeds=(), data_dir=None, leave_on_stop=False, raft={"observer": True}
         )
 
@@ -88,6 +90,9 @@ class DirectorySharing:
             ) from error
         own.tasks.spawn(partial(self._follow_siblings, own))
         if is_observer:
+            bind, _ = self.member_settings._port_ranges()
+            if 0 < bind.first == bind.last and not is_loopback(str(own.local.address)):
+                own.telemetry.emit("node", WorkerPortMissing(str(bind)))
             own.tasks.spawn(partial(self._take_over, own))
             if not self.member_settings.seeds:
                 own.quorum_probe.restarts_voter = True

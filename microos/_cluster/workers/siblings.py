@@ -30,7 +30,7 @@ import msgspec
 import trio
 
 from microos._base.forks import close_in_children
-from microos._base.types import Address, NodeId, parse_address
+from microos._base.types import Address, NodeId
 from microos._net.local import private_directory
 from microos._security.keyring import parse_keys
 from microos._storage.system import BOOT_ID, LOCK, SystemDisk
@@ -168,8 +168,8 @@ class SiblingRegistry:
                 # disk. If the directory is unusable for another reason, `acquire` raises a
                 # descriptive error.
                 return None, await SystemDisk.acquire(settings.data_dir)
-        # If seeds are configured, workers only need to coordinate when they share a fixed port.
-        if parent is None or (settings.seeds and not parse_address(settings.bind).port):
+        # If seeds are configured, workers only need to coordinate when they share fixed ports.
+        if parent is None or (settings.seeds and not settings._port_ranges()[0].first):
             return None, None
         try:
             directory = await _in_thread(lambda: _temporary_directory(parent, own, settings))
