@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import product
 from math import ceil, log2, log10
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -76,6 +77,14 @@ class Cluster(engine.Cluster):
     def outside_host(self, name: str = "client") -> MemoryHost:
         """Return a network host that is not a member of the cluster."""
         return self.hub.host(name, ip="10.0.9.9")
+
+    def block_udp(self, senders: Iterable[int], receivers: Iterable[int]) -> None:
+        """Drop the datagrams from `senders` to `receivers`, until `hub.udp_blocked` is cleared."""
+        self.hub.udp_blocked.update((f"n{a}", f"n{b}") for a, b in product(senders, receivers))
+
+    def deny_inbound(self, number: int, how: Literal["drop", "reject"] = "drop") -> None:
+        """Put a machine behind NAT or a default-deny firewall. Open connections survive."""
+        self.hub.inbound_denied[f"n{number}"] = how
 
     def count_frames(self) -> Counter[tuple[str, str]]:
         """Return a counter of the frames that arrive from now on, by (sender, kind)."""

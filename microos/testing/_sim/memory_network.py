@@ -27,7 +27,7 @@ import ipaddress
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Literal, Protocol
 
 import trio
 
@@ -88,6 +88,14 @@ class MemoryNetwork:
         """NAT port forwarding, from external to internal address."""
         self.rejected: set[tuple[str, str]] = set()
         """The (client, server) host pairs between which a firewall refuses connections."""
+        self.udp_blocked: set[tuple[str, str]] = set()
+        """The (sender, receiver) host pairs between which datagrams are dropped."""
+        self.inbound_denied: dict[str, Literal["drop", "reject"]] = {}
+        """The hosts behind NAT or a stateful firewall, and what it does with a connection attempt.
+
+        Such a host only receives datagrams from hosts to which it has sent one.
+        """
+        self._udp_flows: set[tuple[str, str]] = set()
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
@@ -115,6 +123,14 @@ class MemoryNetwork:
             for stream in list(self._hosts[here].streams if here in self._hosts else ()):
                 if stream._out._to == there:
                     stream.reset()
+
+    def passes_datagram(self, sender: str, receiver: str) -> bool:
+        """Return whether the firewalls let a datagram through, and track its flow."""
+        if sender in self.inbound_denied:
+            self._udp_flows.add((sender, receiver))
+        if receiver in self.inbound_denied and (receiver, sender) not in self._udp_flows:
+            return False
+        return (sender, receiver) not in self.udp_blocked
 
     def host_at(self, address: Address) -> str | None:
         """Return the name of the host at an address, or None if there is no host."""
@@ -222,6 +238,8 @@ class MemoryUdp:
         receiver = hub.host_at(to)
         if not self._open or len(data) > DATAGRAM_LIMIT or receiver is None:
             return
+        if not hub.passes_datagram(self.host.name, receiver):
+            return
         for delay, copy in hub.rules.datagram(self.host.name, receiver, bytes(data)):
             hub.rules.after(delay, partial(self._deliver, copy, to))
 
@@ -327,10 +345,11 @@ class _Dial:
             return
         rules = self._host.hub.rules
         target = self._host.hub.host_at(self._to)
-        if (self._host.name, target) in self._host.hub.rejected:
+        denial = self._host.hub.inbound_denied.get(target or "")
+        if denial == "reject" or (self._host.name, target) in self._host.hub.rejected:
             rules.after(SECOND // 1000, self._refuse)
             return
-        delay = None if target is None else rules.segment(self._host.name, target)
+        delay = None if target is None or denial else rules.segment(self._host.name, target)
         if target is None or delay is None:
             self._retry(self.send)
         else:
