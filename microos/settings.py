@@ -13,6 +13,7 @@ several steps.
 
 import ipaddress
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -45,7 +46,8 @@ from microos._base.types import (
     DEFAULT_NODE,
     Address,
     PortRange,
-    is_loopback,
+    is_loopback_host,
+    is_remote_ip,
     is_secure_url,
     parse_address,
     parse_port_range,
@@ -77,7 +79,14 @@ _PREFIX = "MICROOS_"
 _CLI_VARIABLES = ("MICROOS_NODE", "MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
 """Environment variables that configure the CLI, and are therefore ignored when loading settings."""
 
-_DEFAULT_BIND = "127.0.0.1:0"
+_LINK_VARIABLE = (
+    r"(MICROOS[^=]*?)_(?:SERVICE_HOST=.*|SERVICE_PORT(?:_\w+)?=\d+|PORT=(?:tcp|udp|sctp)://.*"
+    r"|PORT_\d+_(?:TCP|UDP|SCTP)(?:_[A-Z_]+)?=.*|NAME=/[\w.-]+/[\w.-]+|ENV_[^=]+=(?s:.*))"
+)
+"""Matches the `NAME=VALUE` pairs that Kubernetes injects for each service, and Docker for each
+linked container. The group is the service's name.
+"""
+
 _DEFAULT_CLUSTER = "local"
 _SEEDS_MAX = 64
 _VOTERS_MAX = 5
@@ -665,21 +674,23 @@ class Settings(Section, frozen=True, kw_only=True):
     """
 
     name: str = ""
-    """The node's human-readable name, which must be unique among live members. Defaults to `node-`
-    followed by the first four digits of the node ID. Client nodes always append those digits to the
-    configured name, because all of an application's workers share the same settings and would
-    otherwise have the same name.
+    """The node's human-readable name, which must be unique among live members. Defaults to the
+    first service (or `node` or `client`), the host name and the start of the node ID, as in
+    `orders-web1-3f2a9c1e`. Clients and additional workers append the last two parts to a configured
+    name, because all of an application's workers share the same settings.
     """
 
-    bind: str = _DEFAULT_BIND
+    bind: str = ":0"
     """The IP address and port to listen on, for both TCP and UDP. Port 0 picks any free port. With
     a range such as `10.0.0.5:7950-7959`, each process takes the first free port, so that several
-    workers can share the setting.
+    workers can share the setting. Without an IP address, as in `:7946`, the node listens on the
+    local address that routes to its seeds, or on 127.0.0.1 if it has no seeds or no secret.
     """
 
     advertise: str = ""
     """The IP address and port to advertise to other nodes. Set this if the node is reachable at a
-    different address than `bind`, for example behind NAT. If the port is 0 or omitted, the bound
+    different address than `bind`, for example behind NAT. A node that is bound to 0.0.0.0 or `[::]`
+    defaults to the local address that routes to its seeds. If the port is 0 or omitted, the bound
     port is used. If `bind` has a port range, a range of the same length maps each port to the one
     at the same offset.
     """
@@ -812,8 +823,8 @@ class Settings(Section, frozen=True, kw_only=True):
                 with lists separated by commas. Defaults to `os.environ`.
             defaults: Your application's own defaults, which override only the preset.
             arguments: Field values. A section can be a mapping or a settings object. `preset` is
-                `local`, `lan` or `wan`; it defaults to `local` when `bind` is a loopback address
-                and to `lan` otherwise.
+                `local`, `lan` or `wan`; it defaults to `local` for a node on the loopback
+                interface and to `lan` otherwise.
 
         Raises:
             SettingsError: If any settings are invalid. The error lists the problems found in all
@@ -832,20 +843,6 @@ class Settings(Section, frozen=True, kw_only=True):
             **_from_environment(variables),
             **flatten(arguments, "argument"),
         }
-        bind = given.get("bind", SourcedValue(_DEFAULT_BIND, "default"))
-        if "join_token" in given and bind.source == "default":
-            # Listen on the interface that routes to the token's address. Connecting a UDP socket
-            # identifies that interface without sending any packets.
-            from socket import SOCK_DGRAM, getaddrinfo, socket
-
-            with suppress(ValueError, OSError):  # Validation reports a malformed token later.
-                to = parse_address(_parse_token(str(given["join_token"].value)).address)
-                family, *_, address = getaddrinfo(to.host, to.port, type=SOCK_DGRAM)[0]
-                with socket(family, SOCK_DGRAM) as probe:
-                    probe.connect(address)
-                    ports = parse_port_range(bind.value)
-                    found = PortRange(probe.getsockname()[0], ports.first, ports.last)
-                given["bind"] = SourcedValue(str(found), "default")
         settings = _apply_to_preset(given, errors)
         errors += settings._validation_errors()
         if errors:
@@ -902,6 +899,43 @@ class Settings(Section, frozen=True, kw_only=True):
         """Return `bind` and `advertise`. If only one of them has ports, both use these ports."""
         bind, advertise = parse_port_range(self.bind), parse_port_range(self.advertise)
         return _or_ports_of(bind, advertise), _or_ports_of(advertise, bind)
+
+    def _peer_hosts(self) -> list[str]:
+        """Return the hosts of the seeds and of the join token, skipping malformed addresses."""
+        seeds, hosts = self.seeds, []
+        with suppress(ValueError):
+            seeds = self._with_token().seeds
+        for seed in seeds:
+            with suppress(ValueError):
+                hosts.append(parse_address(seed).host)
+        return hosts
+
+    @property
+    def _is_networked(self) -> bool:
+        """Whether this node expects to listen on another interface than loopback."""
+        try:
+            bind, advertise = self._port_ranges()
+        except ValueError:
+            return False
+        if bind.host:
+            return not is_loopback_host(bind.host)
+        if advertise.host and is_loopback_host(advertise.host):
+            return False
+        return not any(_validate_exposure(self, "")) and (
+            bool(advertise.host) or not all(map(is_loopback_host, self._peer_hosts()))
+        )
+
+    def _with_lan_preset(self) -> "Settings":
+        """Replace the `local` preset with `lan` in each section that hasn't been customized."""
+        lan = Settings.lan()
+        changes = {
+            f"{section}.{name}": get_field(lan, f"{section}.{name}")
+            for section, preset in _PRESETS["local"].items()
+            if preset.items() <= asdict(getattr(self, section)).items()
+            for name in preset
+        }
+        settings: Settings = replace_fields(self, changes)
+        return settings
 
     def _without_first_port(self) -> "Settings":
         """Return these settings with the rest of their ports, or with any port if none is left."""
@@ -1049,6 +1083,8 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
     assignments: list[str] = []
     for variable in sorted(environment):
         if variable.startswith(_PREFIX) and variable not in _CLI_VARIABLES:
+            if _is_injected(variable, environment):
+                continue
             name = variable.removeprefix(_PREFIX).lower().replace("__", ".", 1)
             value: Any = environment[variable]
             if name.startswith("config.") and "__" in name:
@@ -1069,6 +1105,16 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
     return given
 
 
+def _is_injected(variable: str, environment: Mapping[str, str]) -> bool:
+    """Return whether a container platform set a variable for a service named `microos…`."""
+    match = re.fullmatch(_LINK_VARIABLE, f"{variable}={environment[variable]}")
+    if match is None or not variable.startswith(f"{_PREFIX}CONFIG__"):
+        return match is not None
+    # Config values can have any name, so require a variable that only a platform would set.
+    proof = rf"{re.escape(match[1])}_PORT_\d+_[A-Z]+_PROTO"
+    return any(re.fullmatch(proof, other) for other in environment)
+
+
 def _variable_name(name: str) -> str:
     """Return the name of the environment variable that sets a field."""
     return _PREFIX + name.upper().replace(".", "__")
@@ -1079,9 +1125,10 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
     changes = _convert_valid({name: given[name] for name in given if name != "preset"}, errors)
     preset = given.get("preset")
     if preset is None:
-        chosen = (
-            "local" if is_loopback(changes.get("bind", _DEFAULT_BIND).partition("-")[0]) else "lan"
-        )
+        local: Settings = replace_fields(Settings(**_PRESETS["local"]), changes)
+        if not local._is_networked:
+            return local
+        chosen = "lan"
     else:
         chosen = preset.value
         if not isinstance(chosen, str) or chosen not in _PRESETS:
@@ -1245,12 +1292,12 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
     except ValueError as error:
         yield f"bind: {error}"
         return
-    if bind.host == settings.bind.strip("[]"):
+    if bind.host == settings.bind.strip("[]"):  # The port is missing.
         yield f"bind: expected HOST:PORT, got {settings.bind!r}"
         return
     host, port = bind.host, bind.first
     try:
-        ipaddress.ip_address(host)
+        is_wildcard = bool(host) and ipaddress.ip_address(host).is_unspecified
     except ValueError:
         advice = (
             f"use 127.0.0.1:{port}"
@@ -1261,25 +1308,30 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         return
     if settings.advertise:
         yield from _validate_advertise(settings.advertise, bind)
-    elif ipaddress.ip_address(host).is_unspecified:
+    elif is_wildcard and not (settings.seeds or settings.join_token or settings.client):
         yield (
-            f"bind: other nodes cannot connect to {host}; set advertise to a routable address of "
-            f"this machine, such as 10.0.0.5:{port}"
+            f"bind: other nodes cannot connect to {host}, and there are no seeds to choose an "
+            f"interface by; set advertise to a routable address of this machine, such as "
+            f"10.0.0.5:{port}"
         )
-    if ipaddress.ip_address(host).is_loopback:
-        return
-    # The bind address is reachable from other machines, which could intercept or forge unencrypted
-    # traffic. Unrelated nodes that use the default cluster label could also join by accident.
+    if is_remote_ip(host):
+        yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
+    elif not host and (seed := next(filter(is_remote_ip, settings._peer_hosts()), None)):
+        yield from _validate_exposure(settings, f"joining the non-loopback seed {seed}")
+
+
+def _validate_exposure(settings: Settings, action: str) -> Iterator[str]:
+    # Other machines could intercept or forge unencrypted traffic, and unrelated nodes that use the
+    # default cluster label could join by accident.
     if settings.secret is None and not settings._uses_tokens:
         yield (
-            f"bind: listening on the non-loopback address {host} requires a cluster secret; "
-            "generate one with `microos keygen` and set MICROOS_SECRET on every node, or bind to "
-            "127.0.0.1"
+            f"bind: {action} requires a cluster secret; generate one with `microos keygen` and set "
+            "MICROOS_SECRET on every node, or bind to 127.0.0.1"
         )
     if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
         yield (
-            f"cluster: listening on the non-loopback address {host} requires a cluster label other "
-            f"than the default {_DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
+            f"cluster: {action} requires a cluster label other than the default "
+            f"{_DEFAULT_CLUSTER!r}; set `cluster` to a unique name"
         )
 
 

@@ -102,6 +102,40 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
         assert f"got {wrong!r}; use the form 10.0.0.5, 10.0.0.5:7946" in message
 
 
+def test_malformed_port_ranges_are_rejected() -> None:
+    for wrong in ("127.0.0.1:9-8", "127.0.0.1:0-8", "127.0.0.1:1-65536", "127.0.0.1:1-"):
+        assert validation_errors(bind=wrong) == (
+            f"bind: expected HOST:PORT or HOST:FIRST-LAST, got {wrong!r}",
+        )
+    (message,) = validation_errors(bind="127.0.0.1:7950-7959", advertise="10.0.0.5:7950")
+    assert message.startswith("advertise: expected as many ports as in bind (10)")
+
+
+@pytest.mark.parametrize("service", ["", "_HTTP", "_SEEDS", "_RPC__TIMEOUT", "_CONFIG__DB", "_A.B"])
+def test_variables_of_container_platforms_are_ignored(service: str) -> None:
+    injected = {
+        "SERVICE_HOST": "10.96.0.12",
+        "SERVICE_PORT": "7946",
+        "SERVICE_PORT_GOSSIP_UDP": "7946",
+        "PORT": "udp://[fd00::12]:7946",
+        "PORT_7946_UDP": "udp://10.96.0.12:7946",
+        "PORT_7946_UDP_PROTO": "udp",
+        "PORT_7946_SCTP_ADDR": "10.96.0.12",
+        "PORT_7950_TCP_PORT_END": "7959",
+        "NAME": "/web/microos",
+        "ENV_MICROOS_NAME": "two\nlines",
+    }
+    environment = {f"MICROOS{service}_{name}": value for name, value in injected.items()}
+
+    assert Settings.load(None, environment) == Settings.local()
+    for typo in ("MICROOS_PORT", "MICROOS_HTTP_PORT", "MICROOS_CLUSTER_NAME", "MICROOS_SEED"):
+        with pytest.raises(SettingsError, match=typo):
+            Settings.load(None, {**environment, typo: "7946"})
+    own = {"MICROOS_NAME": "a", "MICROOS_CONFIG__MAIL__SMTP_SERVICE_HOST": "mail"}
+    chosen = Settings.load(None, environment | own)
+    assert (chosen.name, chosen.config.values) == ("a", ("mail.smtp_service_host=mail",))
+
+
 @pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("5m", 300), ("1h", 3600), ("2", 2)])
 def test_durations_accept_a_unit(text: str, seconds: float) -> None:
     names = ("MICROOS_RPC__TIMEOUT", "MICROOS_SHUTDOWN__DRAIN_TIMEOUT")

@@ -84,7 +84,7 @@ def is_untrusted(node_id: str) -> bool:
 
 def client_name_suffix(node_id: str) -> str:
     """Return the end of an untrusted client's name, which identifies its machine and process."""
-    return f"-{node_id[16:24]}-{node_id[:4]}"
+    return f"-{node_id[16:24]}-{node_id[:8]}"
 
 
 def registered_id(node_id: str) -> NodeId:
@@ -202,8 +202,23 @@ class RandomSource(Protocol):
 def is_loopback(address: str) -> bool:
     """Return whether `host:port` is `localhost` or a loopback IP address, without a DNS lookup."""
     try:
-        host = parse_address(address).host
+        return is_loopback_host(parse_address(address).host)
+    except ValueError:
+        return False
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback IP address, without a DNS lookup."""
+    try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def is_remote_ip(host: str) -> bool:
+    """Return whether a host is an IP address, rather than a name, and isn't on loopback."""
+    try:
+        return not ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.extras import missing_extra
-from microos._base.types import DEFAULT_NODE, Address, parse_address
+from microos._base.types import Address, parse_address
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._telemetry.log_record import record
@@ -40,6 +40,8 @@ LOG_FILE_SIZE = 1_000_000
 """The size in bytes at which the log file is rotated, kept low for hosts with small disks."""
 
 NO_FILE = "none"
+
+DEFAULT_BIND = ":7946"
 
 EXAMPLES = """\
 commands:
@@ -72,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser().parse_args(arguments)
     try:
         given = _settings_from(options)
-        settings = Settings.load(options.settings, defaults={"bind": DEFAULT_NODE}, **given)
+        settings = Settings.load(options.settings, defaults={"bind": DEFAULT_BIND}, **given)
     except MicroosError as error:
         sys.exit(report_error("microos-node", error))
     if options.print_settings:
@@ -130,11 +132,12 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--bind",
         metavar="HOST:PORT",
-        help=f"IP address and port to listen on; port 0 picks a free one (default: {DEFAULT_NODE})",
+        help="IP address and port, or range FIRST-LAST, to listen on; port 0 picks a free one "
+        "(default: port 7946 on the address that routes to the seeds, or else on 127.0.0.1)",
     )
     add(
         "--advertise",
-        metavar="HOST:PORT",
+        metavar="HOST[:PORT]",
         help="IP address and port that other nodes use to reach this node (default: --bind)",
     )
     add(

@@ -145,6 +145,19 @@ class TakeoverFailed(msgspec.Struct, frozen=True):
     reason: str
 
 
+class AddressGuessed(msgspec.Struct, frozen=True):
+    """No seed resolved to a routable address at startup, so this node guessed its own address."""
+
+    _logged_as = ("warning", "address_guessed")
+
+    host: str
+    seeds: str
+    advice: str = (
+        "no seed resolved to a routable address in time; if other nodes can't reach this host "
+        "address, set `bind` to one that they can"
+    )
+
+
 class RandomPortChosen(msgspec.Struct, frozen=True):
     """This client listens on a random port, because the ports in `bind` are in use."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 
@@ -28,6 +29,9 @@ from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
+
+HOST_LABEL_LENGTH = 63
+"""The maximum length of a DNS label (RFC 1035), and thus of a Kubernetes pod's host name."""
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +69,11 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
         return self.settings.client or self.settings.raft.observer
 
     @property
+    def needs_port(self) -> bool:
+        """Whether other nodes dial this one, unlike a client that was opened without services."""
+        return bool(self.service) or not self.settings.client
+
+    @property
     def is_untrusted(self) -> bool:
         """Whether this is a client that joined with a join token, and so holds no cluster keys."""
         return is_untrusted(self.node_id)
@@ -81,6 +90,7 @@ async def open_local_node(
     service: str = "",
     listen_locally: Callable[[Address], StreamListener | None] = lambda address: None,
     key_store: OpenKeyStore | None = None,
+    role: str = "",
 ) -> LocalNode:
     """Load a node's files and open its sockets, which `Kernel.close` releases.
 
@@ -89,9 +99,10 @@ async def open_local_node(
         listen_locally: Returns the Unix socket listener for local admin commands, or None. It is
             called with the node's address as soon as the port is bound.
         key_store: Holds the credential that the clients on this machine share.
+        role: The start of a generated name. Defaults to `service`.
 
     Raises:
-        UnavailableError: If the port is already in use.
+        UnavailableError: If every port in `bind` is in use.
         StorageError: If the data directory belongs to another node or cluster, or is in use.
         UnauthorizedError: If the join token is rejected.
     """
@@ -101,7 +112,9 @@ async def open_local_node(
     needs_port = bool(service) or not settings.client
     listener, udp, address = await bind(runtime, settings, needs_port=needs_port)
     node_id = files.identity.node_id
-    name = settings.name or f"node-{node_id[:4]}"
+    role = role or service or ("client" if settings.client else "node")
+    suffix = f"-{node_id[:8]}"
+    name = settings.name or _unique_name(role, runtime.host_name, suffix)
     open_key_store = key_store or (lambda: nullcontext(runtime.disk))
     try:
         async with open_key_store() as disk:
@@ -124,9 +137,8 @@ async def open_local_node(
         node_id, remembered = untrusted_node_id(runtime.entropy(8).hex(), machine.node_id), None
         service = service or "".join(machine.services[:1])
         suffix = client_name_suffix(node_id)
-        name = (settings.name or service or "client")[: NAME_LENGTH - len(suffix)] + suffix
-    elif settings.name and (settings.client or settings.raft.observer):
-        name += f"-{node_id[:4]}"  # Several processes may share the configured name.
+    if settings.client or settings.raft.observer:  # Several processes may share the settings.
+        name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
     secret = settings.secret
     return LocalNode(
         runtime=runtime,
@@ -145,3 +157,14 @@ async def open_local_node(
         listeners=[listener] if local is None else [listener, local],
         udp=udp,
     )
+
+
+def _unique_name(role: str, host_name: str, suffix: str) -> str:
+    """Return `ROLE-HOST` followed by `suffix`, shortening the role if the name is too long."""
+    host = host_name.partition(".")[0].encode("ascii", "ignore").decode()[:HOST_LABEL_LENGTH]
+    if host and host != role:
+        suffix = f"-{host}{suffix}"
+    # The command line takes a name with a colon or a slash for an address.
+    role, suffix = (re.sub(r"[:/\x00-\x1f\x7f]", "-", part) for part in (role, suffix))
+    end = suffix.encode(errors="replace")
+    return (role.encode(errors="replace")[: NAME_LENGTH - len(end)] + end).decode(errors="ignore")

@@ -1,18 +1,135 @@
-"""Binds a node's TCP and UDP sockets to the same port, and derives the address to advertise."""
+"""Chooses the address that a node listens on, and the address that it advertises.
+
+`choose_host` completes `bind` or `advertise` with the local address that routes to the first of:
+
+    1. a seed that is an IP address
+    2. a seed that is a name, if it resolves within `LOOKUP_TIMEOUT`
+    3. a peer from the previous run, or a sibling worker
+    4. the rest of the world (the default route), or else the first interface, with a warning
+
+A node stays on loopback if its seeds are there, or if it has no secret or join token. `bind` then
+takes the first port of the range that is free for both TCP and UDP.
+"""
 
 from __future__ import annotations
 
 import errno
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 
-from microos._base.types import Address, PortRange
-from microos._cluster.diagnostics import RandomPortChosen
+import trio
+from msgspec.structs import replace
+
+from microos._base.types import Address, PortRange, is_loopback_host, is_remote_ip, parse_port_range
+from microos._cluster.diagnostics import AddressGuessed, RandomPortChosen
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network, StreamListener, UdpSocket
-from microos.errors import UnavailableError
+from microos._net.system import SystemNetwork, interface_addresses, source_address
+from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
+
+LOOKUP_TIMEOUT = 0.5
+"""Seconds that `choose_host` waits for DNS if all of the remote seeds are names."""
+
+OWN_HOST_ALIAS = "127.0.1.1"
+"""Debian resolves a host's own name to this address, which says nothing about the cluster."""
+
+ANYWHERE = ("198.51.100.1", "2001:db8:ffff::1")
+"""Documentation addresses (RFC 5737, RFC 3849), which normally match only the default route."""
+
+LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+"""The loopback address for each `bind` host that leaves the choice of address open."""
 
 BIND_ATTEMPTS = 16
 """The number of ephemeral ports to try when looking for one that is free for both TCP and UDP."""
+
+
+async def choose_host(
+    settings: Settings,
+    known_peers: Callable[[], Awaitable[Sequence[Address]]],
+    observe: Callable[[str, object], None],
+) -> Settings:
+    """Return the settings with a host in `bind`, and in `advertise` if `bind` is a wildcard.
+
+    Args:
+        known_peers: Returns the addresses of other nodes that are known without DNS.
+
+    Raises:
+        SettingsError: If the settings would announce a loopback address to a remote seed.
+        UnavailableError: If a seed is remote, but this host has no network address.
+    """
+    bind, advertise = parse_port_range(settings.bind), parse_port_range(settings.advertise)
+    seed = next(filter(is_remote_ip, settings._peer_hosts()), None)
+    if seed and is_loopback_host(host := advertise.host or bind.host):
+        name = "advertise" if advertise.host else "bind"
+        raise SettingsError(
+            [
+                f"{name}: other machines can't reach this node at {host}, but the seed {seed} is "
+                f"not on loopback; remove `{name}` to use the local address that routes to the "
+                "seeds, or set it to this machine's network address"
+            ]
+        )
+    if bind.host not in LOOPBACK or (bind.host and advertise.host):
+        return settings
+    host = LOOPBACK[bind.host]
+    if settings._is_networked:
+        host = await _find_host(settings, known_peers, observe) or host
+    if seed and is_loopback_host(host):
+        raise UnavailableError(
+            f"this machine has no address that routes to the seed {seed}; start the node after "
+            "the network is up, or set `bind` to a local address of the same IP version",
+            reason="bind",
+        )
+    if bind.host:
+        return settings.replace(advertise=str(PortRange(host)))
+    return settings.replace(bind=str(replace(bind, host=host)))
+
+
+async def _find_host(
+    settings: Settings,
+    known_peers: Callable[[], Awaitable[Sequence[Address]]],
+    observe: Callable[[str, object], None],
+) -> str:
+    """Return this machine's address on the cluster's network, or "" to stay on loopback."""
+    bind, advertise = settings._port_ranges()
+
+    def route_to(destinations: Iterable[str]) -> str:
+        routes = [
+            (source, destination)
+            for destination in filter(is_remote_ip, destinations)
+            if not bind.host or (":" in bind.host) == (":" in destination)
+            if is_remote_ip(source := source_address(destination))
+        ]
+        # A seed must advertise the address that it is listed under. Otherwise prefer IPv4, so that
+        # nodes with dual-stack seeds agree on an IP version.
+        routes.sort(key=lambda route: (route[0] != route[1], ":" in route[0]))
+        return routes[0][0] if routes else ""
+
+    seeds = [host for host in settings._peer_hosts() if not is_loopback_host(host)]
+    if host := route_to([*seeds, advertise.host]):
+        return host
+    names = [seed for seed in seeds if not is_remote_ip(seed)]
+    resolved: dict[str, list[str]] = {}
+
+    async def look_up(name: str) -> None:
+        with suppress(OSError):
+            resolved[name] = [each.host for each in await SystemNetwork().resolve(name, 1)]
+            if route_to(resolved[name]):
+                nursery.cancel_scope.cancel()
+
+    with trio.move_on_after(LOOKUP_TIMEOUT):  # det: only real nodes choose their host
+        async with trio.open_nursery() as nursery:
+            for name in names:
+                nursery.start_soon(look_up, name)
+    found = [host for hosts in resolved.values() for host in hosts]
+    if host := route_to(found) or route_to(peer.host for peer in await known_peers()):
+        return host
+    is_local = all(is_loopback_host(host) and host != OWN_HOST_ALIAS for host in found)
+    if is_local and len(resolved) == len(seeds) and not advertise.host:
+        return ""
+    host = route_to(ANYWHERE) or route_to(interface_addresses())
+    observe("node", AddressGuessed(host or LOOPBACK[bind.host], ", ".join(seeds)))
+    return host
 
 
 async def bind(
@@ -27,12 +144,13 @@ async def bind(
         UnavailableError: If all ports are in use, or the address doesn't belong to this host.
     """
     wanted, advertised = settings._port_ranges()
+    host = wanted.host or LOOPBACK[""]
     ports = list(wanted.ports) if wanted.first else []
     if not (ports and needs_port):
         ports += [0] * BIND_ATTEMPTS
     for port in ports:
         try:
-            listener, udp = await _listen(runtime.network, Address(wanted.host, port))
+            listener, udp = await _listen(runtime.network, Address(host, port))
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 continue

@@ -57,6 +57,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """Whether to run an application's data path in the node's own loop, as the simulator does."""
     is_shared: bool = False
     """Whether a sibling worker takes over `disk` after this node exits, even without `data_dir`."""
+    host_name: str = ""
+    """The machine's name, which becomes part of generated node names."""
 
 
 def system(
@@ -103,4 +105,5 @@ def system(
         counters=counters,
         work=trio.to_thread.run_sync,
         is_shared=is_shared,
+        host_name=os.uname().nodename,
     )

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING
 from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
-from microos._base.types import Address, BootId, NodeId, is_untrusted, registered_id
+from microos._base.types import (
+    Address,
+    BootId,
+    NodeId,
+    is_loopback_host,
+    is_remote_ip,
+    is_untrusted,
+    registered_id,
+)
 from microos._cluster.admission.credentials import admission_tls
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.data_path.paths import DataPaths
@@ -208,6 +216,8 @@ class NodeTransport:
             if siblings >= limits.CLIENT_PROCESSES_MAX:
                 return "too_many_processes"
         ours, theirs = self._local.cluster_id, hello.cluster
+        if not ours and self._is_unreachable_from(hello.address):
+            return "loopback"
         if not ours or not theirs or theirs == ours:
             return ""
         is_new = theirs not in self._other_clusters
@@ -219,6 +229,11 @@ class NodeTransport:
             diagnostic = OtherClusterRejected(ours.hex(), theirs.hex(), hello.name, address)
             self._telemetry.emit("node", diagnostic)
         return "other_cluster"
+
+    def _is_unreachable_from(self, peer: Address) -> bool:
+        """Return whether joining `peer` would announce a loopback address to other machines."""
+        local = self._local
+        return local.needs_port and is_loopback_host(local.address.host) and is_remote_ip(peer.host)
 
     def _frame(self, channel: Channel, node_id: NodeId, boot: BootId, body: bytes) -> None:
         """Pass a frame to the receiver of its channel.

@@ -20,7 +20,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -35,6 +35,11 @@ DATAGRAMS_PER_WAKE = 64
 
 RECEIVE_BUFFER = 4 * limits.MIB
 """Size of the kernel's UDP receive buffer, which absorbs traffic while the event loop is busy."""
+
+DISCARD_PORT = 9
+
+SIOCGIFADDR = 0x8915
+"""The Linux ioctl that returns an interface's address in a `struct ifreq` (netdevice(7))."""
 
 BACKLOG = 128
 EXHAUSTED_BACKOFF = 0.1
@@ -303,6 +308,29 @@ class SystemNetwork:
         except UnicodeError as error:
             raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
         return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))
+
+
+def source_address(destination: str) -> str:
+    """Return the local IP address that routes to another one, or "" if there is no route."""
+    # Connecting a UDP socket consults the routing table without sending a packet.
+    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((destination.encode(), DISCARD_PORT))
+        return str(probe.getsockname()[0])
+    return ""
+
+
+def interface_addresses() -> list[str]:
+    """Return the primary IPv4 address of each network interface. Only Linux reports any."""
+    import fcntl  # Imported lazily, because only hosts without a default route get here.
+
+    found = []
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex() if sys.platform == "linux" else ():
+            with suppress(OSError):
+                request = fcntl.ioctl(probe, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                found.append(socket.inet_ntoa(request[20:24]))
+    return found
 
 
 async def _connect(sock: socket.socket, to: Address) -> None:

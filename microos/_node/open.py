@@ -30,9 +30,11 @@ from microos._base.clock import SystemClock
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.types import DEFAULT_NODE, Address
 from microos._cluster.admission.credentials import FILE, OpenKeyStore
+from microos._cluster.consensus.files import read_member_file
 from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
+from microos._cluster.port import choose_host
 from microos._cluster.runtime import Runtime, system
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
@@ -44,7 +46,13 @@ from microos._telemetry.identity import identify
 from microos._telemetry.log_record import DiagnosticConverter
 from microos._telemetry.metric_registry import MetricFamily, registry
 from microos._telemetry.span_recorder import recorders
-from microos.errors import NoMemberError, NoQuorumError, SettingsError, UnavailableError
+from microos.errors import (
+    MicroosError,
+    NoMemberError,
+    NoQuorumError,
+    SettingsError,
+    UnavailableError,
+)
 from microos.log._output import log_node_event
 from microos.service import _current as current
 from microos.service._service import Service
@@ -52,7 +60,8 @@ from microos.service._types import is_async
 from microos.settings import Settings
 
 if TYPE_CHECKING:
-    from microos._cluster.workers.sharing import DirectorySharing
+    from microos._cluster.workers.siblings import SiblingRegistry
+    from microos._storage.disk import Disk
     from microos._storage.system import SystemDisk
 
 CONNECT_TIMEOUT = 2.0
@@ -149,6 +158,7 @@ def opener(
         chosen = Settings.load(**given)
     else:
         chosen = settings.replace(**given)
+    was_networked = (settings or chosen)._is_networked
     must_connect, key_store = False, None
     if chosen.client:
         must_connect = not chosen.seeds and chosen.join_token is None
@@ -164,6 +174,9 @@ def opener(
                 ]
             )
         chosen = chosen._for_client(os.environ, serves=bool(services))  # det: only without seeds
+    if chosen._is_networked and not was_networked:
+        # The preset was chosen before the seeds were known.
+        chosen = chosen._with_lan_preset()
     chosen.validate()
     check_system()
     report = _make_observer(observe)
@@ -216,16 +229,20 @@ async def _open_system(  # det: closed by its own `async with`
             disk.keep_in_use()
 
     async with AsyncExitStack() as stack:
-        disk, sharing = await _enter_directory(
-            stack, settings, services, observe, may_share=may_share
-        )
+        disk, siblings = await _enter_directory(stack, settings, services, may_share=may_share)
         if disk is not None:
             stack.callback(keep_in_use, disk)
-        if sharing is not None:
-            settings = sharing.observer_settings() if disk is None else sharing.member_settings
-        clock = SystemClock()
-        is_shared = sharing is not None and disk is not None
+        clock, sharing = SystemClock(), None
+        is_shared = siblings is not None and disk is not None
         runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
+        known_peers = partial(_known_peers, runtime.disk, siblings)
+        settings = await choose_host(settings, known_peers, runtime.observe)
+        if siblings is not None:
+            from microos._cluster.workers.sharing import DirectorySharing
+
+            role = services[0].name if services else ""
+            sharing = DirectorySharing(siblings, settings, partial(_run_member, observe, role))
+            settings = sharing.observer_settings() if disk is None else sharing.member_settings
         # Some CLI commands need the Raft log, so only the member that owns the data directory
         # serves the control socket.
         has_socket = sharing is None or is_shared
@@ -296,10 +313,9 @@ async def _enter_directory(
     stack: AsyncExitStack,
     settings: Settings,
     services: Sequence[Service],
-    observe: Callable[[str, object], None],
     *,
     may_share: bool,
-) -> tuple[SystemDisk | None, DirectorySharing | None]:
+) -> tuple[SystemDisk | None, SiblingRegistry | None]:
     """Return the data directory (if this process locked it) and the workers' shared state.
 
     The directory lock and the shared state are released when `stack` unwinds.
@@ -326,15 +342,24 @@ async def _enter_directory(
             if siblings is not None:
                 await siblings.close()
 
-    if siblings is None:
-        return disk, None
-    from microos._cluster.workers.sharing import DirectorySharing
+    return disk, siblings
 
-    return disk, DirectorySharing(siblings, settings, partial(_run_member, observe))
+
+async def _known_peers(disk: Disk, siblings: SiblingRegistry | None) -> list[Address]:
+    """Return the addresses of the sibling workers and of the previous run's peers."""
+    found: list[Address] = []
+    with suppress(OSError, MicroosError):  # These addresses are only hints.
+        if siblings is not None:
+            live, _ = await siblings.read()
+            found += (address for sibling in live for address in sibling.addresses)
+        if remembered := await read_member_file(disk):
+            found += (member.address for member in remembered.members)
+    return found
 
 
 async def _run_member(
     observe: Callable[[str, object], None],
+    role: str,
     settings: Settings,
     disk: SystemDisk,
     body: Callable[[Kernel], Awaitable[None]],
@@ -347,7 +372,7 @@ async def _run_member(
 
     clock = SystemClock()
     runtime = system(clock, disk, observe_once, is_shared=True)
-    async with open_in_runtime(runtime, settings, stop=True, has_socket=True) as member:
+    async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
         clock.spawn = member._kernel.tasks.spawn
         await body(member._kernel)
 
@@ -410,6 +435,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     stop: bool = False,
     has_socket: bool = False,
     key_store: OpenKeyStore | None = None,
+    role: str = "",
 ) -> AsyncIterator[Node]:
     """Run a node in the given runtime until the block exits.
 
@@ -421,6 +447,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         has_socket: Whether to serve the control socket for the current OS user. This is ignored for
             client nodes.
         key_store: Holds the credential that the clients on this machine share.
+        role: The start of a generated node name. Defaults to the name of the first service.
     """
 
     settings = settings._with_token()
@@ -435,7 +462,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
             return None
 
     service = services[0].name if services else ""
-    kernel = Kernel(await open_local_node(runtime, settings, service, listen_locally, key_store))
+    kernel = Kernel(
+        await open_local_node(runtime, settings, service, listen_locally, key_store, role)
+    )
     nursery_open, block_ended, stopped = trio.Event(), trio.Event(), trio.Event()
     tasks: trio.Nursery
     has_started = False

@@ -43,7 +43,7 @@ def printed(capsys: pytest.CaptureFixture[str], *arguments: str) -> Settings:
 def test_a_node_listens_by_default_where_the_cli_connects(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert printed(capsys) == Settings.local(bind="127.0.0.1:7946")
+    assert printed(capsys) == Settings.local(bind=":7946")
 
 
 def test_options_override_the_settings_file(capsys: pytest.CaptureFixture[str]) -> None:

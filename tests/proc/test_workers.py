@@ -499,3 +499,28 @@ def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine
         # The majority needs the vote of `a`, which its other worker takes over.
         eventually(lambda: node.config.set("open", True), "the log accepts writes again")
     assert has_three_voters()
+
+
+@pytest.mark.system
+def test_the_member_keeps_its_name_and_the_first_port_of_a_range(machine: Machine) -> None:
+    host = f"127.1.{machine.port >> 8}.{machine.port & 255}"
+    bind = f"{host}:17946-17947"
+    holder = machine.script("work()", data_dir="data", bind=bind)
+    clusters(holder, 1)
+    settings = microos.Settings.local(data_dir=machine.path / "data", bind=bind)
+    with blocking.open(microos.Service("stock"), settings=settings) as node:
+        node.wait_ready(TIMEOUT)
+        assert node.address == f"{host}:17947"
+        assert machine.script("work()", data_dir="data", bind=bind).wait(TIMEOUT) == 1
+        assert "every port is in use; widen the range in `bind`" in machine.log
+        (name,) = node.statistics().voters
+
+        holder.kill()
+        holder.wait(TIMEOUT)
+
+        def member_name() -> str:
+            with ControlClient(f"{host}:17946", cluster="local", timeout=TIMEOUT) as client:
+                return str(client.call("status")["name"])
+
+        assert eventually(member_name, "the member is back") == name
+        assert name.startswith("stock-")

@@ -103,7 +103,7 @@ async def revoke(node: Node, member: MemberName, *, timeout: float) -> MemberRev
     only be restored with --allow-unauthenticated, so take a new one. A member can't revoke itself.
 
     Example:
-        microos cluster revoke node-3f2a
+        microos cluster revoke node-db1-3f2a9c1e
     """
     await node.auth.cluster.revoke_member(member, timeout=timeout)
     return MemberRevoked(member)

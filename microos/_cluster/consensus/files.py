@@ -24,6 +24,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.diagnostics import LogQuarantined
 from microos._cluster.runtime import Runtime
+from microos._storage.disk import Disk
 from microos._storage.files import (
     CorruptionError,
     DirectoryIdentity,
@@ -114,8 +115,7 @@ class NodeFiles:
     async def remembered(self) -> MemberFile | None:
         """Return the member list saved by the previous run, or None if it's missing or corrupt."""
         try:
-            data = await read_small(self._disk, "members")
-            return None if data is None else _decode_remembered(data)
+            return await read_member_file(self._disk)
         except (CorruptionError, RemoteProtocolError):
             self._runtime.counters["members.file_unreadable"] += 1
             return None
@@ -256,3 +256,9 @@ async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMac
         if entry.index % REPLAY_BATCH == 0:
             await trio.lowlevel.checkpoint()
     return state
+
+
+async def read_member_file(disk: Disk) -> MemberFile | None:
+    """Return the member list that the previous run saved, if there is one."""
+    data = await read_small(disk, "members")
+    return None if data is None else _decode_remembered(data)

@@ -155,6 +155,12 @@ class SeedResolver:
                     "the address refers to this node, or to a node that uses the same `advertise` "
                     "address or a copy of this node's data directory"
                 )
+            case "rejected:loopback":
+                return (
+                    "only one of the two nodes advertises a loopback address, which other machines "
+                    f"can't reach (this node advertises {me}); set `bind` and `advertise` to "
+                    "network addresses on both, or on neither"
+                )
             case "rejected:foreign":
                 return "the peer is not a microos node"
             case outcome:

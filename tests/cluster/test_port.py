@@ -1,0 +1,193 @@
+"""The address that a node listens on and advertises, and the name that it generates."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+import microos
+from microos._base.limits import NAME_LENGTH
+from microos._base.types import Address
+from microos._cluster import port
+from microos._cluster.diagnostics import AddressGuessed, RandomPortChosen
+from microos._cluster.local_node import LocalNode, open_local_node
+from microos._net.system import SystemNetwork, source_address
+from microos._node.open import opener
+from microos._storage.memory import MemoryDisk
+from microos.errors import SettingsError, UnavailableError
+from microos.settings import Settings
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = pytest.mark.sim
+
+SECURE: dict[str, Any] = {"secret": "A" * 43 + "=", "cluster": "shop"}
+
+ROUTES = {
+    "10.0.0.6": "10.0.0.5",
+    "10.0.0.9": "10.0.0.9",
+    "172.16.0.6": "172.16.0.5",
+    "fd00::6": "fd00::5",
+    port.ANYWHERE[0]: "192.168.1.5",
+}
+"""The routing table of a host with several interfaces, from destination to source."""
+
+NAMES = {
+    "dual": ["fd00::6", "10.0.0.6"],
+    "six": ["fd00::6"],
+    "here": ["127.0.0.1"],
+    "myself": ["127.0.1.1"],
+}
+
+
+def choose(
+    monkeypatch: pytest.MonkeyPatch,
+    hosts: str,
+    *,
+    peers: Sequence[str] = (),
+    routes: dict[str, str] = ROUTES,
+    interfaces: Sequence[str] = (),
+    **changes: Any,
+) -> str:
+    """Return the host that a node with these seeds advertises, with "?" appended to a guess."""
+
+    async def resolve(self: SystemNetwork, host: str, number: int) -> list[Address]:
+        if host not in NAMES:
+            await trio.sleep_forever()
+        return [Address(each, number) for each in NAMES[host]]
+
+    async def known_peers() -> list[Address]:
+        return [Address(host, 1) for host in peers]
+
+    monkeypatch.setattr(SystemNetwork, "resolve", resolve)
+    monkeypatch.setattr(port, "source_address", lambda to: routes.get(to, ""))
+    monkeypatch.setattr(port, "interface_addresses", lambda: interfaces)
+    seeds = [str(Address(host, 7946)) for host in hosts.split()]
+    settings = Settings.load(None, {}, **{**SECURE, "seeds": seeds, **changes})
+    events: list[object] = []
+    chosen = trio.run(
+        port.choose_host,
+        settings,
+        known_peers,
+        lambda source, event: events.append(event),
+        clock=trio.testing.MockClock(autojump_threshold=0),
+    )
+    chosen.validate()
+    bind, advertise = chosen._port_ranges()
+    return (advertise.host or bind.host) + "?" * any(isinstance(e, AddressGuessed) for e in events)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "changes", "expected"),
+    [
+        ("", {}, "127.0.0.1"),
+        ("127.0.0.1 localhost here", {}, "127.0.0.1"),
+        ("dual", {"secret": None}, "127.0.0.1"),
+        ("127.0.0.1 silent 10.0.0.6", {}, "10.0.0.5"),
+        ("10.0.0.6 10.0.0.9", {}, "10.0.0.9"),
+        ("silent myself dual", {}, "10.0.0.5"),
+        ("six", {}, "fd00::5"),
+        ("dual", {"bind": "[::]:7946"}, "fd00::5"),
+        ("172.16.0.6", {"bind": "0.0.0.0:7950-7959"}, "172.16.0.5"),
+        ("127.0.0.1", {"bind": "0.0.0.0:7950"}, "127.0.0.1"),
+        ("10.0.0.6", {"bind": "172.16.0.5:0"}, "172.16.0.5"),
+        ("silent", {"peers": ["172.16.0.6"]}, "172.16.0.5"),
+        ("silent here", {}, "192.168.1.5?"),
+        ("myself", {}, "192.168.1.5?"),
+        ("silent", {"routes": {"10.0.0.9": "10.0.0.9"}, "interfaces": ["10.0.0.9"]}, "10.0.0.9?"),
+    ],
+)
+def test_node_advertises_the_address_that_routes_to_its_seeds(
+    monkeypatch: pytest.MonkeyPatch, seeds: str, changes: dict[str, Any], expected: str
+) -> None:
+    assert choose(monkeypatch, seeds, **changes) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"bind": "127.0.0.1:0"}, "bind: other machines can't reach this node at 127.0.0.1"),
+        ({"bind": "0.0.0.0:0", "advertise": "::1"}, "advertise: other machines can't reach"),
+        ({"secret": None}, "joining the non-loopback seed 10.0.0.6 requires a cluster secret"),
+        ({"routes": {}}, "no address that routes to the seed 10.0.0.6"),
+    ],
+)
+def test_node_with_a_remote_seed_never_starts_on_loopback(
+    monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], message: str
+) -> None:
+    with pytest.raises((SettingsError, UnavailableError), match=message):
+        choose(monkeypatch, "10.0.0.6", **changes)
+
+
+def test_node_on_loopback_does_not_join_a_cluster_on_the_network() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(1, advertise="127.0.0.1")
+        await cluster.sleep(10)
+
+        assert cluster[0].statistics().members_alive == 1
+        assert "advertises a loopback address" in cluster[1].statistics().reason
+
+    run_cluster(scenario, 2, first=1, seeds=1)
+
+
+def test_source_address_consults_the_routing_table() -> None:
+    assert source_address("127.0.0.1") == "127.0.0.1"
+
+
+def test_seeds_given_to_open_select_the_lan_preset() -> None:
+    settings = Settings.load(None, {}, rpc={"timeout": 3.0}, **SECURE)
+    open_node: Any = opener((), ["10.0.0.6:7946"], settings, (), None, False)
+
+    expected = Settings.lan(rpc={"timeout": 3.0}, seeds=["10.0.0.6:7946"], **SECURE)
+    assert open_node.args[0] == expected
+
+
+def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        machine = cluster.machines[0]
+        events: list[object] = []
+        runtime = machine.runtime(machine.begin(cluster.hub), lambda _, event: events.append(event))
+        runtime = replace(runtime, host_name="web1.example.com")
+        shared = Settings(
+            bind=f"{machine.ip}:7946-7949",
+            advertise="203.0.113.1:17946-17949",
+            seeds=(f"{machine.ip}:7946",),
+        )
+        client = shared._for_client({}, serves=True)
+
+        async def start(settings: Settings, service: str = "") -> LocalNode:
+            own = replace(runtime, disk=MemoryDisk().attach())
+            return await open_local_node(own, settings, service)
+
+        await runtime.network.udp(Address(machine.ip, 7948))
+        first = await start(client, "stock")
+        second = await start(client.replace(name="é" * 64), "stock")
+        with pytest.raises(
+            UnavailableError, match="every port is in use; widen the range in `bind`"
+        ):
+            await start(client, "stock")
+        script, daemon = await start(client), await start(shared)
+
+        assert [node.address.port for node in (daemon, first, second)] == [17946, 17947, 17949]
+        assert first.address.host == "203.0.113.1"
+        assert [e.port for e in events if isinstance(e, RandomPortChosen)] == [script.address.port]
+        assert first.name == f"stock-web1-{first.node_id[:8]}"
+        assert script.name == f"client-web1-{script.node_id[:8]}"
+        assert daemon.name == f"node-web1-{daemon.node_id[:8]}"
+        assert second.name.endswith(f"é-web1-{second.node_id[:8]}")
+        assert len(second.name.encode()) <= NAME_LENGTH
+
+    run_cluster(scenario, 1, first=0)
+
+
+def test_client_leaves_the_port_of_a_seed_alone() -> None:
+    settings = Settings(bind="127.0.0.1:7946", seeds=("127.0.0.1:7946",))
+
+    assert settings._for_client({}).bind == "127.0.0.1:0"
+    with pytest.raises(SettingsError, match=r"bind: 127.0.0.1:7946 is the address of a seed"):
+        microos.open(microos.Service("stock"), settings=settings, client=True)
