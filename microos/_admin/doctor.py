@@ -1,6 +1,6 @@
 """Diagnoses problems and risks across the cluster, for `microos doctor`.
 
-    members, ring, node statistics ─▶ ClusterSnapshot ─▶ rules ─▶ findings, most urgent first
+    members, ring, statistics, probes ─▶ ClusterSnapshot ─▶ rules ─▶ findings, most urgent first
 
 Each rule is a pure function of the snapshot. `RULES` lists them in order of urgency.
 """
@@ -15,13 +15,17 @@ from math import inf
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
+import trio
 
+from microos._admin.findings import DoctorFinding, format_names
+from microos._admin.network_findings import diagnose_handshakes, diagnose_paths
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId, region_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.log_record import LogRecord
+from microos.discovery._record import must_be_dialable
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
@@ -30,6 +34,7 @@ from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
 from microos.log._recent import LogLine
 from microos.monitor._monitor import ResourceUsage, ServiceHealth
+from microos.monitor._reachability import ReachabilityReport
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
 
@@ -41,9 +46,6 @@ LAG_THRESHOLD = 1000
 
 OPEN_FILES_THRESHOLD = 0.8
 """The fraction of its file descriptor limit that a node may use before `doctor` warns."""
-
-LISTED_NAMES_MAX = 5
-"""The number of names that a finding lists before it summarizes the rest as a count."""
 
 MEMORY_THRESHOLD = 0.9
 """The fraction of its memory limit or quota that the KV store may use before `doctor` warns."""
@@ -69,20 +71,11 @@ REPORTED_EVENTS = {
 which each is reported.
 """
 
+PROBE_WAIT_FACTOR = 3
+"""How much longer to wait for a node's probe results than for its statistics."""
+
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
-
-Level = Literal["critical", "warning"]
-
-
-class DoctorFinding(msgspec.Struct, frozen=True):
-    """A problem that needs an operator's attention."""
-
-    level: Level
-    """`critical` if something is broken, or if one more failure could block writes or lose data."""
-    problem: str
-    advice: str
-    """The remedy, which usually includes a command to run."""
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True):
@@ -99,6 +92,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """The member's resource usage, or None if it didn't respond."""
     ahead: float = 0.0
     """A lower bound on how far the member's wall clock is ahead of the local one, in seconds."""
+    is_dialable: bool = True
+    """False for a client that serves nothing, which may be behind a firewall or NAT."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -126,6 +121,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     durable: DurableUsage = DurableUsage()
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
+    reachability: dict[str, ReachabilityReport] = {}
+    """The probe results of each node that reported them in time, keyed by node name."""
 
     @property
     def join_command(self) -> str:
@@ -148,11 +145,22 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     """Collect the state of all nodes.
 
     Args:
-        timeout: Seconds after which a node is considered unresponsive.
+        timeout: Seconds after which a node is considered unresponsive. Probing the network takes
+            up to `PROBE_WAIT_FACTOR` times as long again.
     """
     started_at = clock.wall()
-    usages = {usage.node: usage for usage in (await node.monitor.statistics(timeout=timeout)).nodes}
-    ended = clock.wall()
+    statistics = await node.monitor.statistics(timeout=timeout)
+    usages, ended = {usage.node: usage for usage in statistics.nodes}, clock.wall()
+    reachability: dict[str, ReachabilityReport] = {}
+    probed = trio.Event()
+
+    async def probe() -> None:
+        wait = PROBE_WAIT_FACTOR * timeout
+        with suppress(MicroosError):  # `_check_network` reports the missing results.
+            reachability.update(await node.monitor._probe_network(statistics.missing, wait))
+        probed.set()
+
+    node._kernel.tasks.spawn(probe)
     under_replicated, is_paused, last_error, memory = 0, False, "", 0.0
     owners: set[NodeId] = set()
     groups: tuple[GroupInfo, ...] = ()
@@ -189,6 +197,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
                     member.node_id in owners,
                     usage,
                     ahead,
+                    must_be_dialable(member),
                 )
             )
     since = started_at - RECENT_WINDOW
@@ -200,6 +209,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
+    await probed.wait()
     return ClusterSnapshot(
         node.statistics(),
         tuple(nodes),
@@ -214,6 +224,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         dict(starts),
         durable,
         loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
+        reachability,
     )
 
 
@@ -238,7 +249,7 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     alive = {node.name: node for node in snapshot.nodes if node.state != "dead"}
     down = [name for name in own.voters if name not in alive]
     voters = [alive[name] for name in own.voters if name in alive]
-    remedies = [f"start {_format_names(down)}"] if down else []
+    remedies = [f"start {format_names(down)}"] if down else []
     remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
     advice = " and ".join(remedies) or "start the voters that are down"
     if not own.leader:
@@ -256,9 +267,9 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         )
     elif len(own.voters) > 2 and not own.voters_may_fail:
         yield _critical(
-            f"one more failure among the voters {_format_names(own.voters)} would make config "
+            f"one more failure among the voters {format_names(own.voters)} would make config "
             "changes, locks and events unavailable"
-            + (f", because {_format_names(down)} cannot be reached" if down else ""),
+            + (f", because {format_names(down)} cannot be reached" if down else ""),
             f"{advice}, and don't stop any other voter",
         )
 
@@ -331,7 +342,8 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
 
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     for node in snapshot.nodes:
-        if node.state != "dead" and node.usage is None:
+        is_relayed = not node.is_dialable and node.name in snapshot.reachability
+        if node.state != "dead" and node.usage is None and not is_relayed:
             yield _critical(
                 f"{node.name} is not responding",
                 f"{snapshot.inspection(node)}; if it is stuck, restart the node",
@@ -409,7 +421,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     if snapshot.own.leader and len(snapshot.own.voters) < 3:
         yield _warning(
             "a single failure would make config changes and locks unavailable: only "
-            f"{_format_names(snapshot.own.voters)} can vote",
+            f"{format_names(snapshot.own.voters)} can vote",
             f"start nodes until there are three voters: {snapshot.join_command}",
         )
     if names := [node.name for node in voters if not node.advert.durable]:
@@ -418,7 +430,7 @@ def _check_voters(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
         buckets = "durable buckets, " if snapshot.durable.keys else ""
         yield DoctorFinding(
             "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
-            f"these voters have no data directory: {_format_names(names)}; {buckets}config, locks "
+            f"these voters have no data directory: {format_names(names)}; {buckets}config, locks "
             "and events will be lost if a majority of the voters stops",
             "start nodes with a data directory, which will replace them as voters: "
             f"{snapshot.join_command}",
@@ -460,19 +472,16 @@ def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
             )
 
 
-def _check_links(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
-    addresses = {node.name: node.address for node in snapshot.nodes}
-    pairs = {
-        tuple(sorted((node.name, other)))
-        for node in snapshot.nodes
-        if node.usage
-        for other in node.usage.unheard
-    }
-    for one, other in sorted(pairs):
+def _check_network(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
+    reports = snapshot.reachability
+    yield from diagnose_paths(reports)
+    yield from diagnose_handshakes(reports, {node.name: node.address for node in snapshot.nodes})
+    # `_check_unresponsive` reports the nodes that didn't respond at all.
+    if untested := [n.name for n in snapshot.nodes if n.usage and n.name not in reports]:
         yield _warning(
-            f"{one} and {other} can't reach each other, although other nodes can reach both",
-            f"check that the firewall allows TCP and UDP between {addresses[one]} and "
-            f"{addresses.get(other, other)}",
+            f"the network paths from {format_names(untested)} were not tested, because no probe "
+            "results arrived in time",
+            "run `microos doctor` again, with a `--timeout` of at least 5 s",
         )
 
 
@@ -487,12 +496,12 @@ def _check_versions(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     if held_by and own.cluster_version < CLUSTER_VERSION:
         yield _warning(
             "new features are disabled, because an older version of microos is running on "
-            f"{_format_names(held_by)}",
+            f"{format_names(held_by)}",
             "upgrade those nodes, one at a time",
         )
     elif len(versions) > 1:
         yield _warning(
-            f"nodes are running different versions of microos: {_format_names(sorted(versions))}",
+            f"nodes are running different versions of microos: {format_names(sorted(versions))}",
             "upgrade all nodes to the latest version, one at a time",
         )
 
@@ -547,19 +556,12 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[DoctorFinding]], ...] = (
     _check_voters,
     _check_other_clusters,
     _check_clocks,
-    _check_links,
+    _check_network,
     _check_versions,
     _check_open_files,
     _check_logged_events,
     _check_consumer_groups,
 )
-
-
-def _format_names(names: Iterable[str]) -> str:
-    """Join names with commas, abbreviating a long list to "a, b, c, N others"."""
-    names = list(names)
-    more = [f"{len(names) - LISTED_NAMES_MAX} others"] if len(names) > LISTED_NAMES_MAX else []
-    return ", ".join([*names[:LISTED_NAMES_MAX], *more])
 
 
 def _format_utc(unix_time: float) -> str:

@@ -55,6 +55,8 @@ class NodeReadiness:
         """Set when the node's storage has failed permanently."""
         self.disk_problem = ""
         """Why this node can't create its Raft log (a full or failed disk), or an empty string."""
+        self.unreachable = ""
+        """Why peers can't connect to this node (`monitor/_dial_back.py`), or an empty string."""
 
     def add_condition(self, missing: Callable[[], str]) -> None:
         """Add a condition that must be met before `Node.wait_ready()` and readiness probes pass.
@@ -120,6 +122,8 @@ class NodeReadiness:
             if is_ready and group.leader:
                 return ""
         problems = self._seed_problems()
+        if self.unreachable and not is_ready:
+            problems.insert(0, self.unreachable)
         if isinstance(group, ClientGroup) and group.problem and not is_ready:
             problems.append(group.problem)
         if group is None or (local.never_holds_log and not is_ready):
@@ -158,6 +162,8 @@ class NodeReadiness:
             if not reason:
                 healthy_at = now
                 logged.clear()
+            elif self.unreachable and self.unreachable in reason:
+                continue  # It has been logged, and the rest of the reason is only a symptom.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
                 has_problem = not self._log.caught_up.is_set() and self._seed_problems()
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:

@@ -29,6 +29,8 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 | 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
 | 4 | UseData | endpoint |
 | 5 | DataAccepted | loop endpoints |
+| 7 | PathProbe | dial back, padding |
+| 8 | PathResponse | source, dial back, padding |
 | 9 | LinkProbe | number |
 | 10 | LinkAck | number |
 | 12 | Bye | reason |
@@ -147,6 +149,24 @@ class AdmissionResponse(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The number of secrets, counting from the oldest, that a revoked member knows."""
 
 
+class PathProbe(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Replaces `UseLink` on a connection that only tests the network (`path_probe.py`)."""
+
+    dial_back: bool = False
+    """Whether the acceptor should probe the address in the dialer's `Hello`."""
+    padding: Annotated[bytes, msgspec.Meta(max_length=16 * limits.KIB)] = b""
+
+
+class PathResponse(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """Responds to a `PathProbe`, and echoes its padding."""
+
+    source: Annotated[str, msgspec.Meta(max_length=HOST_LENGTH)]
+    """The host that the connection came from."""
+    dial_back: Annotated[str, msgspec.Meta(max_length=32)]
+    """A `ProbeOutcome`, `failed` if the reason is withheld, or empty if no dial was made."""
+    padding: bytes
+
+
 class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """A liveness probe. The peer replies with `LinkAck`, but any frame counts as a response."""
 
@@ -175,6 +195,8 @@ LinkMessage = (
     | DataAccepted
     | AdmissionRequest
     | AdmissionResponse
+    | PathProbe
+    | PathResponse
     | LinkProbe
     | LinkAck
     | Bye
@@ -292,7 +314,9 @@ class HandshakeConnection:
         await self.stream.aclose()
 
 
-async def exchange_hellos(connection: HandshakeConnection, label: int, me: Hello) -> Hello | Bye:
+async def exchange_hellos(
+    connection: HandshakeConnection, label: int, me: Hello, flags: int = 0
+) -> Hello | Bye:
     """Send our `Hello` on an outbound connection, and return the peer's `Hello` or `Bye`.
 
     Raises:
@@ -300,7 +324,7 @@ async def exchange_hellos(connection: HandshakeConnection, label: int, me: Hello
         RemoteProtocolError: If the peer isn't a microos node.
         trio.BrokenResourceError: If the peer closes the connection.
     """
-    await connection.stream.send_all(wire.pack_preface(label) + link_frame(me))
+    await connection.stream.send_all(wire.pack_preface(label, flags) + link_frame(me))
     head = await connection.first_bytes()
     if not head:
         raise trio.BrokenResourceError("the peer closed the connection without responding")

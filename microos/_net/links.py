@@ -20,7 +20,7 @@ can't lock out other hosts.
 from __future__ import annotations
 
 import errno
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
@@ -110,6 +110,7 @@ class LinkManager:
         on_error: Called with ("links", exception) after an unexpected exception. Only the affected
             connection is closed.
         on_control: Serves a CLI connection. If None, CLI connections are rejected.
+        on_probe: Serves a path probe (`path_probe.py`). If None, probes are closed.
         admit: Called with a peer's `Hello` and the public key in its certificate. Returns "" to
             accept the peer, or a rejection reason consisting of lowercase letters and underscores.
         on_admission: Handles an admission request from a node that doesn't have the cluster's keys
@@ -132,6 +133,7 @@ class LinkManager:
     on_diagnostic: Callable[[LinkDiagnostic], None]
     on_error: Callable[[str, Exception], None]
     on_control: Callable[[ByteStream], Awaitable[None]] | None = None
+    on_probe: Callable[[HandshakeConnection], Awaitable[None]] | None = None
     admit: Callable[[Hello, bytes], str]
     on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
     tls_factory: TlsSessionFactory | None = None
@@ -152,6 +154,8 @@ class LinkManager:
         self._exhausted_until = 0.0
         """File descriptor exhaustion isn't reported again before this time."""
         self.counters: Counter[str] = Counter()
+        self.unauthenticated: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
+        """The time, host and kind of the latest handshakes with a wrong secret or label."""
         self.data = DataConnections(self)
 
     # Public operations.
@@ -392,7 +396,7 @@ class LinkManager:
                     reply = link_frame(await self.on_admission(connection))
                 else:
                     self._require_tls(connection, flags)
-                if not (reply or flags & wire.FLAG_CONTROL):
+                if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_PROBE)):
                     link, reply = await self._respond_to_hello(connection)
             except WrongClusterError:
                 self._foreign(source, "wrong_cluster")
@@ -417,6 +421,8 @@ class LinkManager:
         elif flags & wire.FLAG_CONTROL:
             self._handshakes.pop(connection, None)
             await self._control(connection.stream)
+        elif flags & wire.FLAG_PROBE and self.on_probe is not None:
+            await self.on_probe(connection)
 
     def _require_tls(self, connection: HandshakeConnection, flags: int) -> None:
         """Reject plaintext if the cluster has a secret, except for commands on the Unix socket.
@@ -753,6 +759,8 @@ class LinkManager:
     def _foreign(self, source: Address, what: str) -> None:
         """Count foreign traffic, and report it at most once a minute per source."""
         self.counters[f"links.{what}"] += 1
+        if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
+            self.unauthenticated.append((self.clock.now(), source.host, what))
         self.report_foreign(source, what)
 
     def report_foreign(self, source: Address, what: str) -> None:

@@ -15,8 +15,8 @@ A datagram's payload is a single MessagePack array of gossip messages, which may
 | end | 16 or 4 | the AES-256-GCM tag, or for plaintext the CRC-32 of header and payload |
 
 A stream starts with an 8-byte preface in the same format as the first 8 bytes above. Flag 2
-requests a control connection, and flag 4 requests admission (`_cluster/admission/admission.py`).
-The preface is followed by frames:
+requests a control connection, flag 4 requests admission (`_cluster/admission/admission.py`), and
+flag 16 starts a path probe (`path_probe.py`). The preface is followed by frames:
 
 | offset | size | field |
 |---|---|---|
@@ -58,6 +58,7 @@ FLAG_ENCRYPTED = 1
 FLAG_CONTACT = 8
 FLAG_CONTROL = 2
 FLAG_ADMISSION = 4
+FLAG_PROBE = 16
 FLAG_SKIPPABLE = 2
 
 _HEAD = struct.Struct("!2sBBIBQQ")

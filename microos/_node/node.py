@@ -280,7 +280,9 @@ class Node(Handle):
         )
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
         self.history = History(kernel, self.statistics)
-        self.monitor = Monitor(kernel, kernel.name, self.discovery, host.checks(services))
+        self.monitor = Monitor(
+            kernel, kernel.name, self.discovery, self.router, host.checks(services)
+        )
         host.serve(self._services)
         self._subscribers = {
             subscription.name: host.subscriber(endpoint)._replace(patterns=subscription.patterns)

@@ -6,6 +6,8 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
+from microos.errors import RemoteProtocolError
+from microos.gossip.members import GossipMember
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 _Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_LENGTH)]
@@ -57,3 +59,18 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]
 decode_record: Decoder[tuple[ServiceRecord, ...]] = Decoder(Record)
+
+
+def must_be_dialable(member: GossipMember) -> bool:
+    """Return whether others need to connect to a node: all but the clients that serve nothing."""
+    if not member.is_client:
+        return True
+    try:
+        records = decode_record(member.record) if member.record else ()
+    except RemoteProtocolError:
+        return False
+    return any(
+        (each.endpoints or each.subscriptions or each.name.startswith("db."))
+        and not is_internal(each.name)
+        for each in records
+    )

@@ -9,26 +9,34 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 import msgspec
+import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
+from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
-from microos.discovery._record import decode_record, is_internal
+from microos.discovery._record import decode_record, is_internal, must_be_dialable
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
+from microos.router._router import Router
+
+if TYPE_CHECKING:
+    from microos.monitor._reachability import ReachabilityProber, ReachabilityReport
 
 CHECKS = "microos.checks"
 """The internal endpoint that returns a node's `CheckResult` list."""
@@ -39,12 +47,28 @@ USAGE = "microos.usage"
 DENIALS = "microos.denials"
 """The internal endpoint that returns the requests that a node has denied, with their counts."""
 
+REACHABILITY = "microos.reachability"
+"""The internal endpoint that probes the network, and returns `ReachabilityReport`s by node name.
+
+The request lists the nodes that the caller can't reach, such as clients behind NAT. A member that
+has a link to one of them adds that node's report to its own.
+"""
+
+FORWARD_MARGIN = 0.25
+"""Seconds before its own deadline at which a member stops waiting for those nodes."""
+
+DIAL_BACK_DELAY = 0.5
+"""Seconds between a node's first link and its dial-back check, which mustn't slow its startup."""
+
 DROPPED = (CANCELLED, "UncertainError")
 """Handler outcomes for which the caller never received a result."""
 
 
 GRACE_PERIODS = 10
 """Extra probe periods to wait before reporting a broken link, to tolerate packet loss."""
+
+
+_decode_names: Decoder[list[str]] = Decoder(list[str])
 
 
 class ClusterChecks(msgspec.Struct, frozen=True):
@@ -252,11 +276,17 @@ class Monitor(Handle):
     """
 
     def __init__(
-        self, kernel: Kernel, name: str, discovery: Discovery, checks: Sequence[BoundCheck]
+        self,
+        kernel: Kernel,
+        name: str,
+        discovery: Discovery,
+        router: Router,
+        checks: Sequence[BoundCheck],
     ) -> None:
         self._kernel = kernel
         self._name = name
         self._discovery = discovery
+        self._router = router
         self._checks = CheckRunner(kernel, name, checks)
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
@@ -280,6 +310,23 @@ class Monitor(Handle):
             "policy.denials",
             "microos:policy:read",
         )
+        # The reports stay encoded, so that a node needn't load their types until it is probed.
+        self._reachability_query = ClusterQuery[dict[str, bytes]](
+            kernel,
+            REACHABILITY,
+            self._handle_reachability,
+            dict[str, bytes],
+            "doctor",
+            "microos:node:read",
+            attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
+            redact=lambda body: encode(()),
+        )
+        kernel.transport.links.on_probe = lambda connection: self._prober.serve_probe(connection)
+        kernel.members.gossip.on_echo = lambda *echo: self._prober.receive_echo(*echo)
+        self._has_peer = False
+        self._is_dial_back_started = False
+        kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
+        kernel.members.on_change(self._start_dial_back)
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:
@@ -386,6 +433,62 @@ class Monitor(Handle):
             reason = "; ".join(f"{problem}: {note}" for problem, note in failed.items())
             summary = "; ".join(failed)
         return Readiness(reason, summary, checks)
+
+    @cached_property
+    def _prober(self) -> ReachabilityProber:
+        from microos.monitor._reachability import ReachabilityProber
+
+        return ReachabilityProber(self._kernel, self._router)
+
+    def _start_dial_back(self, link: LinkUp | None = None) -> None:
+        """Start the dial-back check, once this node has found a peer and must be dialable."""
+        kernel, clock = self._kernel, self._kernel.runtime.clock
+        self._has_peer |= link is not None
+        if self._is_dial_back_started or not self._has_peer:
+            return
+
+        async def check() -> None:
+            await clock.sleep_until(clock.now() + DIAL_BACK_DELAY)
+            await self._prober.dial_back.check()
+
+        if any(m.node_id == kernel.node_id and must_be_dialable(m) for m in kernel.members.all()):
+            self._is_dial_back_started = True
+            kernel.tasks.spawn(check)
+
+    async def _probe_network(
+        self, unreached: Sequence[str], timeout: float
+    ) -> dict[str, ReachabilityReport]:
+        """Have every node probe its peers, and return the reports by node name.
+
+        Args:
+            unreached: The names of the nodes that other members should ask on our behalf.
+        """
+        from microos.monitor._reachability import read_reports
+
+        responses, _ = await self._reachability_query.ask(encode(unreached), timeout)
+        encoded = {name: each for found in responses.values() for name, each in found.items()}
+        return read_reports(encoded, self._kernel.members.all())
+
+    async def _handle_reachability(self, call: IncomingCall) -> bytes:
+        kernel, unreached = self._kernel, frozenset(_decode_names(call.body))
+        linked = {
+            member.node_id
+            for member in kernel.members.all()
+            if member.name in unreached and kernel.transport.links.is_linked(member.node_id)
+        }
+        reports: dict[str, bytes] = {}
+
+        async def forward() -> None:
+            timeout = call.deadline - kernel.runtime.clock.now() - FORWARD_MARGIN
+            responses, _ = await self._reachability_query.collect(encode(()), timeout, nodes=linked)
+            for each in responses.values():
+                reports.update(each)
+
+        async with trio.open_nursery() as nursery:
+            if linked and not kernel.settings.client:
+                nursery.start_soon(forward)
+            own = await self._prober.report(self._unheard())
+        return encode({**reports, self._name: encode(own)})
 
     async def _handle_checks(self, call: IncomingCall) -> bytes:
         return encode(self._checks.results())

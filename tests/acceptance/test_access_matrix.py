@@ -329,6 +329,7 @@ RESOURCES = [
         [lambda node: node.monitor.checks(), lambda node: node.monitor.denials()],
         [
             lambda node: node.monitor.statistics(),
+            lambda node: node.monitor._probe_network((), 2.5),
             lambda node: node.history.read(),
             lambda node: node.metrics.cluster("microos_ready"),
             lambda node: node.call(microos.remote("microos.statistics", returns=Any), node="n0"),

@@ -14,17 +14,18 @@ from msgspec.structs import replace
 
 from microos._admin.doctor import (
     ClusterSnapshot,
-    DoctorFinding,
     NodeSnapshot,
     diagnose,
     reported_lines,
     take_snapshot,
 )
+from microos._admin.findings import DoctorFinding
 from microos._cluster.membership.ring_membership import RingAdvert
 from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
 from microos.monitor._monitor import ResourceUsage, ServiceHealth
+from microos.monitor._reachability import ReachabilityReport
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
@@ -48,6 +49,7 @@ HEALTHY = ClusterSnapshot(
     tuple(node(name) for name in "abcd"),
     services=(ServiceHealth("shop", "passing", 3, 0, 0),),
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
+    reachability=dict.fromkeys("abcd", ReachabilityReport()),
 )
 
 Problem = Callable[[ClusterSnapshot], ClusterSnapshot]
@@ -89,7 +91,9 @@ DAMAGES: dict[str, Problem] = {
     ),
     "warning: the disk on c is nearly full: 400 MiB": used("c", disk_free=400 * 2.0**20),
     "warning: the clock on b is 3.0 s behind": changed("b", ahead=-3.0),
-    "warning: b and c can't reach each other": used("c", unheard=("b",)),
+    "warning: the network paths from c were not tested": lambda seen: replace(
+        seen, reachability=dict.fromkeys("abd", ReachabilityReport())
+    ),
     "warning: z (host-z:1) uses the same cluster label": own(other_clusters=("z (host-z:1)",)),
     "warning: new features are disabled, because an older version of microos is running on c": own(
         version_held_by=("c",), cluster_version=CLUSTER_VERSION - 1
@@ -256,7 +260,9 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
         assert await problems() == [
             f"the disk on n{four} is nearly full: 0 MiB free",
             f"the clock on n{three} is 5.0 s ahead of the other nodes",
-            f"n{one} and n{two} can't reach each other, although other nodes can reach both",
+            f"n{two} cannot reach n{one} at {cluster.machines[one].ip}:7946 (TCP port 7946); "
+            f"n{one} cannot reach n{two} at {cluster.machines[two].ip}:7946 (TCP port 7946); "
+            "the likely cause is a firewall that drops packets, or a host that is down",
         ]
 
         cluster.shift_wall_clock(three, -5.0)

@@ -16,7 +16,7 @@ from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
-    from microos._admin.doctor import DoctorFinding
+    from microos._admin.findings import DoctorFinding
     from microos._node.node import Node
     from microos.router._statistics import EndpointStatistics
 
@@ -150,6 +150,10 @@ async def doctor(
     if something is already broken, or if one more failure could block writes or lose data. The exit
     code is 1 if any problem is found.
 
+    Each node also opens test connections to the instances that it calls and to other members. A
+    failure is reported with the pair of nodes, the port and the likely cause: a firewall, NAT, the
+    MTU, blocked UDP or a wrong secret.
+
     Args:
         level: The minimum severity to report.
 
@@ -159,7 +163,7 @@ async def doctor(
     """
     from microos._admin.doctor import diagnose, take_snapshot
 
-    snapshot = await take_snapshot(node, caller.clock, min(caller.timeout / 2, DOCTOR_WAIT))
+    snapshot = await take_snapshot(node, caller.clock, min(caller.timeout / 4.5, DOCTOR_WAIT))
     return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
 
 

@@ -61,6 +61,9 @@ from microos.gossip.outbox import DialRequest
 MEMBER_FILE_INTERVAL = 10.0
 """The minimum number of seconds between writes of the member file."""
 
+ECHO_PREFIX = b"\xc1echo"
+"""Starts the payload of a UDP probe. No MessagePack value starts with this byte."""
+
 MANY_MEMBERS = 500
 CHANGE_INTERVAL = 0.25
 """Seconds between change notifications when there are more than `MANY_MEMBERS` members.
@@ -89,6 +92,7 @@ class GossipDriver:
         self._clock = self.runtime.clock
         self._replay_guard = ReplayGuard(self.boot, self.runtime.entropy)
         self.on_change: Callable[[], None] = do_nothing
+        self.on_echo: Callable[[bytes, Address], None] = do_nothing
         self._counter = 0
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
@@ -161,12 +165,15 @@ class GossipDriver:
         if verdict.is_replay:
             self._drop(source, "replayed")
         if verdict.contact:
-            self._send(verdict.contact, source, is_contact=True)
+            self.send_datagram(verdict.contact, source, is_contact=True)
         for taken in verdict.accepted:
             self._packet(*taken)
 
     def _packet(self, packet: Datagram, source: Address) -> None:
         """Handle a packet that has passed authentication."""
+        if packet.payload.startswith(ECHO_PREFIX):
+            self.on_echo(packet.payload, source)
+            return
         try:
             messages, skipped = decode_datagram(packet.payload)
         except RemoteProtocolError:
@@ -176,7 +183,7 @@ class GossipDriver:
         sender = GossipSender(packet.sender, source, None)
         self.core.receive_batch(messages, sender, self._clock.now())
 
-    def _send(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
+    def send_datagram(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
         self._counter += 1
         packet = pack_datagram(
             self.label, self.boot, self._counter, payload, self.keyring, is_contact=is_contact
@@ -243,7 +250,7 @@ class GossipDriver:
             self._remember_awake.set()
         self._publish()
         for address, payload in effects.datagrams:
-            self._send(payload, address)
+            self.send_datagram(payload, address)
         for node_id, message in effects.streams:
             self.links.send(node_id, Channel.GOSSIP, encode(message))
         for dial in effects.dials:

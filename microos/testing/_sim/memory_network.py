@@ -90,6 +90,8 @@ class MemoryNetwork:
         """The (client, server) host pairs between which a firewall refuses connections."""
         self.udp_blocked: set[tuple[str, str]] = set()
         """The (sender, receiver) host pairs between which datagrams are dropped."""
+        self.mtus: dict[tuple[str, str], int] = {}
+        """The size above which packets between (sender, receiver) hosts silently disappear."""
         self.inbound_denied: dict[str, Literal["drop", "reject"]] = {}
         """The hosts behind NAT or a stateful firewall, and what it does with a connection attempt.
 
@@ -131,6 +133,10 @@ class MemoryNetwork:
         if receiver in self.inbound_denied and (receiver, sender) not in self._udp_flows:
             return False
         return (sender, receiver) not in self.udp_blocked
+
+    def fits(self, sender: str, receiver: str, data: bytes) -> bool:
+        """Return whether a packet is small enough for the path."""
+        return not self.mtus or len(data) <= self.mtus.get((sender, receiver), len(data))
 
     def host_at(self, address: Address) -> str | None:
         """Return the name of the host at an address, or None if there is no host."""
@@ -238,7 +244,8 @@ class MemoryUdp:
         receiver = hub.host_at(to)
         if not self._open or len(data) > DATAGRAM_LIMIT or receiver is None:
             return
-        if not hub.passes_datagram(self.host.name, receiver):
+        name = self.host.name
+        if not (hub.passes_datagram(name, receiver) and hub.fits(name, receiver, data)):
             return
         for delay, copy in hub.rules.datagram(self.host.name, receiver, bytes(data)):
             hub.rules.after(delay, partial(self._deliver, copy, to))
@@ -560,7 +567,7 @@ class _Direction:
         if self._dead:
             return
         delay = self._rules.segment(self._from, self._to)
-        if delay is None:
+        if delay is None or not self._source.host.hub.fits(self._from, self._to, data or b""):
             self._resend(number, data, waited, retries)
         else:
             self._rules.after(delay, lambda: self._arrive(number, data, waited, retries))

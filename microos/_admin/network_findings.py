@@ -1,0 +1,163 @@
+"""Turns the nodes' probe results (`monitor/_reachability.py`) into findings, for `microos doctor`.
+
+    reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
+
+Everything here is a pure function of the reports.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from microos._admin.findings import LISTED_NAMES_MAX, DoctorFinding, Level, format_names
+from microos._base.types import Address
+from microos.monitor._dial_back import is_translated
+from microos.monitor._reachability import PathResult, ReachabilityReport
+
+_OPEN_PORT = (
+    "allow TCP and UDP to that port between these hosts; if the node is in a container or behind "
+    "a port mapping, publish the port, and fix it with `bind`"
+)
+_CORRECT_ADVERTISE = (
+    "set `advertise` on the unreachable node to an address that the others can reach, and forward "
+    "that port, for TCP and UDP, to the one in `bind`"
+)
+_CORRECT_MTU = (
+    "lower the MTU of the hosts' interfaces to that of the path (tunnels and overlay networks need "
+    'less than 1500), clamp the TCP MSS, or allow ICMP "packet too big" messages'
+)
+
+CAUSES = {
+    "nat": ("NAT: the advertised address isn't the one that peers see", _CORRECT_ADVERTISE),
+    "other_node": ("NAT: the advertised address leads to a different process", _CORRECT_ADVERTISE),
+    "dropped": ("a firewall that drops packets, or a host that is down", _OPEN_PORT),
+    "refused": ("a firewall that rejects connections, or a process that has exited", _OPEN_PORT),
+    "unroutable": ("a firewall that rejects packets, or a missing route", _OPEN_PORT),
+    "reset": ("a firewall or proxy that closes connections during the handshake", _OPEN_PORT),
+    "secret": (
+        "a wrong secret",
+        "give these nodes the same MICROOS_SECRET; during a rotation, each needs the other's key",
+    ),
+    "mtu": ("the path MTU: small frames pass, but large ones stall", _CORRECT_MTU),
+    "stalled": (
+        "a hung process, or a path MTU too small for the handshake: connections open, then stall",
+        f"restart the node if it is stuck; otherwise, {_CORRECT_MTU}",
+    ),
+    "udp_mtu": (
+        "the path MTU: small datagrams pass, but large ones are lost",
+        "raise the MTU of the path to at least 1280, or lower `gossip.datagram_size`",
+    ),
+    "udp_dropped": (
+        "blocked UDP: TCP works, but datagrams are lost",
+        "allow or forward UDP to that port as well; until then, gossip falls back to TCP",
+    ),
+}
+"""The description and the remedy of each cause, in the order of the findings."""
+
+_HANDSHAKE_FAILURES = {
+    "unauthenticated": "a wrong secret or cluster label",
+    "plain": "a missing secret",
+    "encrypted": "a secret that only one side has",
+    "wrong_cluster": "a wrong cluster label",
+}
+
+
+def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[DoctorFinding]:
+    """Yield one finding for each cause of failed probes.
+
+    Args:
+        reports: The reports, keyed by the name of the node that ran the probes.
+    """
+    sources: dict[str, dict[str, str]] = defaultdict(dict)  # Node, observer, observed host.
+    by_target: dict[tuple[str, Address], dict[str, PathResult]] = defaultdict(dict)
+    blocked: set[tuple[str, str]] = set()
+    for prober, report in sorted(reports.items()):
+        for path in report.paths:
+            if path.tcp.outcome != "ok":
+                blocked.add((prober, path.name))
+            by_target[path.name, path.address][prober] = path
+            if path.tcp.source:
+                sources[prober][path.name] = path.tcp.source
+            if path.seen_from:
+                sources[path.name][prober] = path.seen_from
+
+    pairs: dict[str, list[tuple[bool, str]]] = defaultdict(list)
+    for (target, address), paths in sorted(by_target.items()):
+        seen_as = _translated_sources(address, paths, sources[target])
+        causes = {
+            prober: _cause(path, bool(seen_as))
+            for prober, path in paths.items()
+            # Whatever blocks TCP in the opposite direction also explains a missing UDP echo.
+            if path.tcp.outcome != "ok" or (target, prober) not in blocked
+        }
+        for cause in sorted(set(causes.values()) - {""}):
+            probers = [prober for prober in causes if causes[prober] == cause]
+            is_broken = len(probers) == len(paths) or any(paths[p].is_called for p in probers)
+            probers.sort(key=lambda prober: not paths[prober].is_called)
+            protocol = "UDP" if cause.startswith("udp") else "TCP"
+            seen = f", seen as {format_names(seen_as)}" if cause == "nat" else ""
+            pair = (
+                f"{format_names(probers)} cannot reach {target} at {address} "
+                f"({protocol} port {address.port}{seen})"
+            )
+            pairs[cause].append((is_broken and protocol == "TCP", pair))
+
+    for cause, (description, remedy) in CAUSES.items():
+        if found := sorted(pairs[cause], key=lambda pair: not pair[0]):
+            listed = "; ".join(pair for _, pair in found[:LISTED_NAMES_MAX])
+            if len(found) > LISTED_NAMES_MAX:
+                listed += f"; the same goes for {len(found) - LISTED_NAMES_MAX} more of the nodes"
+            level: Level = "critical" if found[0][0] else "warning"
+            yield DoctorFinding(level, f"{listed}; the likely cause is {description}", remedy)
+
+
+def _translated_sources(
+    address: Address, paths: Mapping[str, PathResult], sources: Mapping[str, str]
+) -> list[str]:
+    """Return the source hosts which suggest that a node advertises the wrong address.
+
+    A source doesn't count if a node that saw it could reach the address, as with a load balancer.
+    """
+    harmless = {sources.get(prober) for prober, path in paths.items() if path.tcp.outcome == "ok"}
+    hosts = {host for host in sources.values() if host not in harmless}
+    return sorted(host for host in hosts if is_translated(address.host, host))
+
+
+def _cause(path: PathResult, is_behind_nat: bool) -> str:
+    """Return the key in `CAUSES` that best explains a result, or "" if the path works."""
+    match path.tcp.outcome:
+        case "ok":
+            return f"udp_{path.udp}" if path.udp in ("dropped", "mtu") else ""
+        case "stalled" if path.udp in ("ok", "mtu"):
+            return "mtu"  # The process is running, and the TLS handshake has large messages too.
+        case "dropped" | "refused" | "unroutable" | "reset" if is_behind_nat:
+            return "nat"
+        case outcome:
+            return outcome
+
+
+def diagnose_handshakes(
+    reports: Mapping[str, ReachabilityReport], addresses: Mapping[str, str]
+) -> Iterator[DoctorFinding]:
+    """Yield findings about processes that keep failing to authenticate, and so aren't members.
+
+    Args:
+        addresses: The address of each node, keyed by name.
+    """
+    for what, cause in _HANDSHAKE_FAILURES.items():
+        pairs = [
+            (host, f"{name} at {addresses.get(name, 'an unknown address')}")
+            for name, report in sorted(reports.items())
+            for host, failure in report.unauthenticated
+            if failure == what
+        ]
+        if pairs:
+            yield DoctorFinding(
+                "warning",
+                f"a process on {format_names(sorted({host for host, _ in pairs}))} keeps failing "
+                f"to authenticate with {format_names(dict.fromkeys(node for _, node in pairs))}; "
+                f"the likely cause is {cause}",
+                "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a join "
+                "token if the cluster uses them; if it is in another cluster, correct its seeds",
+            )

@@ -1,0 +1,142 @@
+"""Tests the TCP path to another node on a connection of its own, which never becomes a link.
+
+    prober                                        target
+      connect, TLS ─────────────────────────────▶
+      preface with FLAG_PROBE, Hello ───────────▶
+                          ◀────────────────────── preface, Hello    (or Bye)
+      PathProbe, padded ────────────────────────▶ may dial the address in the prober's Hello
+                          ◀────────────────────── PathResponse, with the same padding
+
+The step at which a probe fails points to the cause (`ProbeOutcome`). The target authenticates the
+prober as it would for a link, and its response is about as large as the request.
+
+Source: the dial-back follows libp2p's AutoNAT, including its rule that a stranger can't choose whom
+a node dials.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Literal
+
+import msgspec
+import trio
+
+from microos._base.types import Address, NodeId
+from microos._net import wire
+from microos._net.handshake import (
+    HOST_LENGTH,
+    Bye,
+    HandshakeConnection,
+    Hello,
+    PathProbe,
+    PathResponse,
+    exchange_hellos,
+    link_frame,
+)
+from microos._net.links import MUTUAL_REJECTIONS, LinkManager
+from microos._net.tls_stream import TlsError
+from microos._security.keyring import DecryptionError
+from microos.errors import RemoteProtocolError
+
+LARGE_FRAME = 10_000
+"""Bytes of padding that fill at least one segment, even on an interface with jumbo frames."""
+
+SERVE_TIMEOUT = 5.0
+"""Seconds for which the target keeps a probe's connection open."""
+
+ProbeOutcome = Literal[
+    "ok", "dropped", "refused", "unroutable", "reset", "stalled", "mtu", "secret", "other_node"
+]
+"""How a probe ended.
+
+- `dropped`, `refused`, `unroutable`: the TCP handshake timed out, was refused, or had no route.
+- `reset`, `stalled`: the connection was closed, or went silent, during the handshake.
+- `mtu`: small frames passed, but a large one didn't.
+- `secret`: authentication failed.
+- `other_node`: something other than the expected node responded.
+"""
+
+_AUTHENTICATION_FAILURES = ("plain", "identity", "unregistered", "revoked", "service")
+
+
+class TcpProbe(msgspec.Struct, frozen=True, array_like=True):
+    """The result of probing one address."""
+
+    outcome: ProbeOutcome
+    source: Annotated[str, msgspec.Meta(max_length=HOST_LENGTH)] = ""
+    """The host from which the target saw the probe arrive."""
+    dial_back: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """See `PathResponse.dial_back`."""
+
+
+async def probe_tcp(
+    links: LinkManager,
+    address: Address,
+    node_id: NodeId | None,
+    request: PathProbe,
+    timeout: float,
+) -> TcpProbe:
+    """Probe an address, at which `node_id` is expected to listen unless it is None."""
+    connection = None
+    outcome: ProbeOutcome = "dropped"  # Always what a timeout would mean at the current step.
+    try:
+        with links.clock.timeout_at(links.clock.now() + timeout):
+            connection = HandshakeConnection(await links.network.dial(address))
+            outcome = "stalled"
+            await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+            hello = await exchange_hellos(connection, links.label, links.me(), wire.FLAG_PROBE)
+            if isinstance(hello, Bye):
+                return TcpProbe("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
+            if node_id not in (None, hello.node_id) or links.rejection_reason(hello, connection):
+                return TcpProbe("other_node")
+            outcome = "mtu" if request.padding else "stalled"
+            await connection.stream.send_all(link_frame(request))
+            response = await connection.message()
+            if not isinstance(response, PathResponse):
+                return TcpProbe("other_node")
+            return TcpProbe("ok", response.source, response.dial_back)
+    except ConnectionRefusedError:
+        outcome = "refused"
+    except (TlsError, DecryptionError):
+        outcome = "secret"
+    except (ConnectionResetError, trio.BrokenResourceError, trio.ClosedResourceError):
+        outcome = "reset"
+    except OSError:
+        outcome = "unroutable"
+    except RemoteProtocolError:
+        outcome = "other_node"
+    finally:
+        if connection is not None:
+            connection.stream.abort()
+    return TcpProbe(outcome)
+
+
+async def serve_probe(
+    links: LinkManager,
+    connection: HandshakeConnection,
+    dial_back: Callable[[Hello, str], Awaitable[str]],
+) -> None:
+    """Respond to a probe whose preface has been read.
+
+    Args:
+        dial_back: Given the prober's `Hello` and source host, returns `PathResponse.dial_back`.
+    """
+    preface = wire.pack_preface(links.label)
+    source = connection.stream.peer.host.removeprefix("::ffff:")
+    try:
+        with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):
+            hello = await connection.message()
+            if not isinstance(hello, Hello):
+                raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
+            if rejection := links.rejection_reason(hello, connection):
+                reply = links.me() if rejection in MUTUAL_REJECTIONS else Bye(rejection)
+                await connection.send_and_close(preface + link_frame(reply))
+                return
+            await connection.stream.send_all(preface + link_frame(links.me()))
+            request = await connection.message()
+            if not isinstance(request, PathProbe):
+                raise RemoteProtocolError(f"expected PathProbe, got {type(request).__name__}")
+            outcome = await dial_back(hello, source) if request.dial_back else ""
+            response = PathResponse(source, outcome, request.padding)
+            await connection.send_and_close(link_frame(response))
+    except RemoteProtocolError:
+        links.report_foreign(connection.stream.peer, "malformed")

@@ -1,0 +1,209 @@
+"""Checks at startup that peers can connect to the address that this node advertises.
+
+    node ── probe with `dial_back` ──▶ a member or seed
+         ◀─ probe, to the advertised address ──┘
+
+The node asks on a connection that it opens itself, so the check works even if the wrong address
+keeps it from joining. A successful dial-back ends the check.
+
+A failure is logged but doesn't affect readiness. A load balancer or a Kubernetes service forwards
+the advertised address only to a ready node, so that waiting for the dial-back would deadlock.
+"""
+
+from collections import Counter
+
+import msgspec
+import trio
+
+from microos._base.clock import next_second
+from microos._base.types import Address, NodeId, is_loopback, is_untrusted, registered_id
+from microos._cluster.kernel import Kernel
+from microos._net.handshake import Hello, PathProbe
+from microos._net.path_probe import TcpProbe, probe_tcp
+from microos.discovery._record import must_be_dialable
+from microos.gossip.members import MemberState
+
+DIAL_BACK_TIMEOUT = 1.5
+"""Seconds that a peer allows for the dial-back, which covers one retransmitted SYN."""
+
+REQUEST_TIMEOUT = 3.5
+"""Seconds that a node waits for a peer's verdict."""
+
+RETRY_INTERVAL = 5.0
+"""Seconds between checks, until one succeeds."""
+
+PEERS_ASKED = 3
+"""The number of peers that are asked after the first one has failed."""
+
+CONCURRENT_MAX = 4
+"""The maximum number of concurrent dial-backs for one machine."""
+
+FAILURES_MAX = 64
+FAILURE_TTL = 15.0
+"""Seconds for which a peer remembers a failed dial-back, so that `doctor` can report the node."""
+
+_SYMPTOMS = {
+    "dropped": "the connection timed out",
+    "refused": "the connection was refused",
+    "unroutable": "there is no route to it",
+    "reset": "the connection was closed",
+    "secret": "a different process responded",
+    "other_node": "a different process responded",
+    "failed": "the connection failed",
+}
+"""The conclusive failures. A stalled handshake isn't one, because this node may just be busy."""
+
+
+class AddressUnreachable(msgspec.Struct, frozen=True):
+    """Peers can't connect to the address that this node advertises. This is reported once."""
+
+    _logged_as = ("warning", "unreachable")
+
+    reason: str
+
+
+class AddressReachable(msgspec.Struct, frozen=True):
+    """A peer has connected to the address that was reported as unreachable."""
+
+    _logged_as = ("info", "reachable")
+
+    address: Address
+
+
+class FailedDialBack(msgspec.Struct, frozen=True):
+    """A node that asked for a dial-back in vain. It may not have been able to join."""
+
+    hello: Hello
+    source: str
+    """The host that the request came from."""
+    time: float
+
+
+def is_translated(advertised: str, source: str) -> bool:
+    """Return whether a connection from `source` suggests that its sender is behind NAT.
+
+    Loopback sources and those of the other address family say nothing about the advertised host.
+    """
+    is_comparable = bool(source) and (":" in source) == (":" in advertised)
+    return is_comparable and source != advertised and not is_loopback(f"{source}:0")
+
+
+class DialBack:
+    """Asks peers to dial this node, and dials the peers that ask."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._links = kernel.transport.links
+        self._running: Counter[NodeId] = Counter()
+        self._failures: dict[NodeId, FailedDialBack] = {}
+
+    async def check(self) -> None:
+        """Ask for dial-backs until one from another host succeeds."""
+        own, is_reachable_locally = self._kernel.local.address, False
+        while not self._kernel.members.is_departing:
+            peers = self._choose_peers()
+            # A peer on this host bypasses the firewall and NAT, so its success proves little.
+            if remote := [peer for peer in peers if peer.host != own.host]:
+                if await self._verify(remote):
+                    return
+            elif peers and not is_reachable_locally:
+                is_reachable_locally = await self._verify(peers)
+            await self._clock.sleep_until(next_second(self._clock.now() + RETRY_INTERVAL))
+
+    async def _verify(self, peers: list[Address]) -> bool:
+        """Return whether one of the peers can dial this node, and report any change."""
+        kernel, readiness = self._kernel, self._kernel.readiness
+        results = await self._ask(peers[:1])
+        if results[0].dial_back != "ok":
+            results = await self._ask(peers[:PEERS_ASKED])
+        if any(result.dial_back == "ok" for result in results):
+            if readiness.unreachable:
+                readiness.unreachable = ""
+                kernel.telemetry.emit("node", AddressReachable(kernel.local.address))
+            return True
+        failures = [result for result in results if result.dial_back in _SYMPTOMS]
+        if failures and not (readiness.unreachable or kernel.members.is_departing):
+            readiness.unreachable = self._explain(failures[0])
+            kernel.telemetry.emit("node", AddressUnreachable(readiness.unreachable))
+        return False
+
+    def _choose_peers(self) -> list[Address]:
+        """Return the addresses to ask, starting with those most likely to respond."""
+        kernel, local = self._kernel, self._kernel.local
+        members = {
+            member.address
+            for member in kernel.members.all()
+            if member.state is MemberState.ALIVE
+            and not is_untrusted(member.node_id)
+            and must_be_dialable(member)
+        }
+        # The members' own addresses may be just as wrong as ours, so prefer the seeds.
+        seeds, missing = kernel.finder.seeds.addresses(), kernel.members.gossip.core.seeds_missing()
+        failing = {seed for seed, attempt in missing.items() if attempt.outcome != "ok"}
+        peers = sorted({*members, *seeds} - {local.address, local.listeners[0].address})
+        kernel.runtime.random("dial_back").shuffle(peers)
+        return sorted(peers, key=lambda peer: (peer in failing, peer not in seeds))
+
+    async def _ask(self, peers: list[Address]) -> list[TcpProbe]:
+        results: list[TcpProbe] = []
+
+        async def ask(peer: Address) -> None:
+            request = PathProbe(dial_back=True)
+            results.append(await probe_tcp(self._links, peer, None, request, REQUEST_TIMEOUT))
+
+        async with trio.open_nursery() as nursery:
+            for peer in peers:
+                nursery.start_soon(ask, peer)
+        return results
+
+    def _explain(self, failure: TcpProbe) -> str:
+        address = self._kernel.local.address
+        problem = (
+            f"other nodes cannot connect to this node at {address}: {_SYMPTOMS[failure.dial_back]}"
+        )
+        if is_translated(address.host, failure.source):
+            return (
+                f"{problem}, and they see its connections coming from {failure.source}; set "
+                "`advertise` (MICROOS_ADVERTISE) to an address that they can reach, and behind "
+                "NAT, forward its port to the one in `bind`"
+            )
+        return (
+            f"{problem}; open TCP port {address.port} in the firewall or forward it to the port in "
+            "`bind`, or set `advertise` (MICROOS_ADVERTISE) to an address that they can reach"
+        )
+
+    async def serve(self, hello: Hello, source: str) -> str:
+        """Dial the node that sent `hello` from `source`, and return `PathResponse.dial_back`.
+
+        An untrusted client could use this to scan ports. It therefore gets a dial only to its own
+        host or to the address in its roster entry, which members dial anyway, and all of its
+        failures look alike and take equally long.
+        """
+        node_id, machine_id = hello.node_id, registered_id(hello.node_id)
+        is_own = hello.address.host == source or hello.address == self._links.address_of(node_id)
+        if self._running[machine_id] >= CONCURRENT_MAX or (is_untrusted(node_id) and not is_own):
+            return ""
+        deadline = self._clock.now() + DIAL_BACK_TIMEOUT
+        self._running[machine_id] += 1
+        try:
+            probe = await probe_tcp(
+                self._links, hello.address, node_id, PathProbe(), DIAL_BACK_TIMEOUT
+            )
+            self._failures.pop(node_id, None)
+            if probe.outcome == "ok":
+                return "ok"
+            if is_untrusted(node_id):
+                await self._clock.sleep_until(deadline)
+                return "failed"
+            self._failures[node_id] = FailedDialBack(hello, source, self._clock.now())
+            if len(self._failures) > FAILURES_MAX:
+                del self._failures[next(iter(self._failures))]
+            return probe.outcome
+        finally:
+            self._running -= Counter([machine_id])
+
+    def failures(self) -> list[FailedDialBack]:
+        """Return the trusted nodes whose latest dial-back failed recently."""
+        since = self._clock.now() - FAILURE_TTL
+        return [failure for failure in self._failures.values() if failure.time > since]

@@ -1,0 +1,250 @@
+"""Measures which nodes this one can reach, for `microos doctor` (`_admin/network_findings.py`).
+
+    doctor ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
+                          └─▶ small and large UDP echoes ────────┘
+
+A node chooses its own targets, so a request can't direct probes at an address. Concurrent requests
+share one round of probes, and rounds are spaced apart. A node loads this module on first use.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, Literal
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._base.types import Address, NodeId, is_untrusted
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.driver import ECHO_PREFIX
+from microos._cluster.membership.health import health_of
+from microos._net.handshake import HandshakeConnection, PathProbe
+from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_probe
+from microos.discovery._record import must_be_dialable
+from microos.errors import RemoteProtocolError
+from microos.gossip.members import GossipMember, MemberState
+from microos.monitor._dial_back import DialBack
+from microos.router._router import Router
+
+PROBE_TIMEOUT = 2.0
+"""Seconds allowed for all probes of one target."""
+
+ROUND_SPACING = 0.5
+"""The minimum number of seconds between the starts of two rounds."""
+
+STAGGER_PER_NODE = 0.0025
+"""Seconds of random delay per member, so that a popular target isn't dialed by all at once."""
+
+ECHO_INTERVAL = 0.2
+"""Seconds between echo requests. Repeating them keeps packet loss from looking like a firewall."""
+
+TARGETS_PER_KIND = 8
+"""The number of members, and of clients, that a node probes without a specific reason."""
+
+TARGETS_MAX = 32
+
+ATTEMPTS_MIN = 3
+"""The number of failed handshakes after which a host counts as trying persistently."""
+
+_REQUEST, _RESPONSE = ECHO_PREFIX + b"?", ECHO_PREFIX + b"!"
+_NONCE_SIZE = 8
+
+UdpOutcome = Literal["ok", "dropped", "mtu", "untested"]
+
+
+class PathResult(msgspec.Struct, frozen=True, array_like=True):
+    """The result of probing one node."""
+
+    name: str
+    address: Address
+    tcp: TcpProbe
+    udp: UdpOutcome = "untested"
+    """`mtu` means that only small datagrams passed."""
+    is_called: bool = False
+    """Whether the target runs an instance of a service that the prober calls."""
+    seen_from: str = ""
+    """The host that the target connects from, if it has asked the prober for a dial-back."""
+
+
+class ReachabilityReport(msgspec.Struct, frozen=True, array_like=True):
+    """What one node found out about its paths to others."""
+
+    paths: Annotated[tuple[PathResult, ...], msgspec.Meta(max_length=TARGETS_MAX)] = ()
+    unauthenticated: tuple[tuple[str, str], ...] = ()
+    """The hosts whose handshakes with this node keep failing, each with a `ForeignTraffic.what`."""
+
+
+_decode_report: Decoder[ReachabilityReport] = Decoder(ReachabilityReport)
+
+
+def read_reports(
+    encoded: Mapping[str, bytes], members: Sequence[GossipMember]
+) -> dict[str, ReachabilityReport]:
+    """Decode reports, and limit those of untrusted clients to their own paths to known nodes."""
+    known = {(member.name, member.address) for member in members}
+    untrusted = {member.name for member in members if is_untrusted(member.node_id)}
+    reports = {}
+    for name, body in encoded.items():
+        with suppress(RemoteProtocolError):  # The node is reported as untested.
+            reports[name] = report = _decode_report(body)
+            if name in untrusted:
+                paths = (path for path in report.paths if (path.name, path.address) in known)
+                own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
+                reports[name] = ReachabilityReport(own)
+    return reports
+
+
+class ReachabilityProber:
+    """Sends and serves a node's probes."""
+
+    def __init__(self, kernel: Kernel, router: Router) -> None:
+        self._kernel = kernel
+        self._router = router
+        self._clock = kernel.runtime.clock
+        self._links = kernel.transport.links
+        self._random = kernel.runtime.random("reachability")
+        self._echoes: dict[bytes, trio.Event] = {}
+        self._round: trio.Event | None = None
+        """Set when the running round of probes ends."""
+        self._next_round = 0.0
+        self._report = ReachabilityReport()
+        self.dial_back = DialBack(kernel)
+
+    async def serve_probe(self, connection: HandshakeConnection) -> None:
+        await serve_probe(self._links, connection, self.dial_back.serve)
+
+    def receive_echo(self, payload: bytes, source: Address) -> None:
+        """Handle an authenticated echo request or response. Both have the same size."""
+        body = payload[len(_REQUEST) :]
+        if payload.startswith(_REQUEST):
+            self._kernel.members.gossip.send_datagram(_RESPONSE + body, source)
+        elif (echoed := self._echoes.get(body[:_NONCE_SIZE])) is not None:
+            echoed.set()
+
+    async def report(self, unheard: tuple[str, ...]) -> ReachabilityReport:
+        """Run a round of probes, or wait for the one that is running.
+
+        Args:
+            unheard: The names of the members that gossip has trouble with.
+        """
+        if self._round is None:
+            self._round = trio.Event()
+            self._kernel.tasks.spawn(lambda: self._run_round(unheard))
+        await self._round.wait()
+        return self._report
+
+    async def _run_round(self, unheard: tuple[str, ...]) -> None:
+        stagger = min(ROUND_SPACING, STAGGER_PER_NODE * len(self._kernel.members.all()))
+        start = max(self._next_round, self._clock.now() + stagger * self._random.random())
+        self._next_round = start + ROUND_SPACING
+        await self._clock.sleep_until(start)
+        results: list[PathResult] = []
+
+        async def probe(node_id: NodeId, path: PathResult) -> None:
+            results.append(await self._probe(node_id, path))
+
+        async with trio.open_nursery() as nursery:
+            for node_id, path in [*self._targets(unheard).items()][:TARGETS_MAX]:
+                nursery.start_soon(probe, node_id, path)
+        self._report = ReachabilityReport(tuple(results), self._unauthenticated())
+        assert self._round is not None
+        self._round.set()
+        self._round = None
+
+    def _targets(self, unheard: tuple[str, ...]) -> dict[NodeId, PathResult]:
+        """Return a blank result for each node that is worth probing, the most suspicious first."""
+        kernel = self._kernel
+        known = {member.node_id: member for member in kernel.members.all()}
+        live = {
+            node_id: member
+            for node_id, member in known.items()
+            if member.state <= MemberState.SUSPECT and node_id != kernel.node_id
+        }
+        instances = self._router.statistics().instances
+        called = {instance.node for instance in instances}
+        failing = {instance.node for instance in instances if instance.suspect}
+        failures = {each.hello.node_id: each for each in self.dial_back.failures()}
+        candidates = [
+            member
+            for member in live.values()
+            if (member.node_id in called or must_be_dialable(member))
+            and health_of(member).phase != "draining"
+        ]
+        # Every node samples its successors by ID, so that the samples cover the whole cluster.
+        candidates.sort(key=lambda member: (member.node_id < kernel.node_id, member.node_id))
+        chosen: list[GossipMember] = [
+            *[m for m in candidates if m.node_id in failing or m.name in unheard],
+            *[m for m in candidates if m.node_id in failures],
+            *[m for m in candidates if not m.is_client][:TARGETS_PER_KIND],
+            *[m for m in candidates if m.node_id in called],
+        ]
+        if not kernel.settings.client:
+            chosen += [m for m in candidates if m.is_client][:TARGETS_PER_KIND]
+
+        # A node that can't be dialed may be listed as dead, or may never have been listed.
+        names = {member.name for member in live.values()}
+        left = {node_id for node_id, member in known.items() if member.state is MemberState.LEFT}
+        absent = [
+            each.hello
+            for node_id, each in failures.items()
+            if node_id not in left and each.hello.name not in names
+        ]
+        return {
+            node.node_id: PathResult(
+                node.name,
+                node.address,
+                TcpProbe("ok"),
+                is_called=node.node_id in called,
+                seen_from=failures[node.node_id].source if node.node_id in failures else "",
+            )
+            for node in (*absent[:TARGETS_PER_KIND], *chosen)
+        }
+
+    async def _probe(self, node_id: NodeId, path: PathResult) -> PathResult:
+        kernel, request = self._kernel, PathProbe(padding=bytes(LARGE_FRAME))
+        [own] = [member for member in kernel.members.all() if member.node_id == kernel.node_id]
+        uses_udp = must_be_dialable(own) and not (
+            kernel.local.is_untrusted or is_untrusted(node_id)
+        )
+        echoed: list[int] = []
+        large = kernel.settings.gossip.datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
+
+        async def echo(size: int) -> None:
+            if await self._echo(path.address, size):
+                echoed.append(size)
+
+        async with trio.open_nursery() as nursery:
+            for size in (0, large) * uses_udp:
+                nursery.start_soon(echo, size)
+            tcp = await probe_tcp(self._links, path.address, node_id, request, PROBE_TIMEOUT)
+            if tcp.outcome not in ("ok", "mtu", "stalled"):
+                nursery.cancel_scope.cancel()  # The finding about TCP will cover UDP as well.
+                uses_udp = False
+        udp: UdpOutcome = "ok" if large in echoed else "mtu" if echoed else "dropped"
+        return msgspec.structs.replace(path, tcp=tcp, udp=udp if uses_udp else "untested")
+
+    async def _echo(self, address: Address, size: int) -> bool:
+        """Return whether a datagram with a payload of at least `size` bytes makes a round trip."""
+        nonce = self._random.getrandbits(8 * _NONCE_SIZE).to_bytes(_NONCE_SIZE)
+        echoed = self._echoes[nonce] = trio.Event()
+        try:
+            with self._clock.timeout_at(self._clock.now() + PROBE_TIMEOUT):
+                while not echoed.is_set():
+                    payload = (_REQUEST + nonce).ljust(size, b"\0")
+                    self._kernel.members.gossip.send_datagram(payload, address)
+                    with self._clock.timeout_at(self._clock.now() + ECHO_INTERVAL):
+                        await echoed.wait()
+        finally:
+            del self._echoes[nonce]
+        return echoed.is_set()
+
+    def _unauthenticated(self) -> tuple[tuple[str, str], ...]:
+        """Return the hosts that fail to authenticate as regularly as a node retries its seeds."""
+        interval, now = self._kernel.settings.gossip.reconnect_interval, self._clock.now()
+        failures = [(now - time, (host, what)) for time, host, what in self._links.unauthenticated]
+        counts = Counter(key for age, key in failures if age < 2 * ATTEMPTS_MIN * interval)
+        ongoing = {key for age, key in failures if age < 2 * interval}
+        return tuple(sorted(key for key in ongoing if counts[key] >= ATTEMPTS_MIN))

@@ -1,0 +1,216 @@
+"""`microos doctor` names the cause of a broken path, and a node notices that it can't be dialed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import microos
+from microos._admin.doctor import diagnose, take_snapshot
+from microos._admin.network_findings import diagnose_paths
+from microos._base.types import Address
+from microos._net.handshake import PathProbe
+from microos._net.path_probe import TcpProbe, probe_tcp
+from microos._security.keyring import format_key
+from microos.errors import NoQuorumError
+from microos.log._recent import recent
+from microos.monitor._dial_back import AddressReachable, AddressUnreachable
+from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport
+from microos.service import Service
+from microos.settings import Settings
+from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+INSTANCE, CALLER, NEWCOMER = 3, 4, 5
+SHARED_SECRET = Settings.local(cluster="shop", secret=format_key(bytes(range(32))))
+PRICE = microos.remote("shop.price", returns=int)
+
+
+def services(number: int) -> list[Service]:
+    shop = Service("shop")
+
+    @shop.rpc
+    async def price() -> int:
+        return 7
+
+    return [shop] * (number in (INSTANCE, NEWCOMER))
+
+
+def run(scenario: Any, settings: Settings = SHARED_SECRET) -> None:
+    recent._lines.clear()  # Other tests in this process have logged problems.
+    run_cluster(scenario, 6, settings=settings, services=services, first=0)
+
+
+async def start_members(cluster: Cluster) -> None:
+    if cluster.settings.secret is None:
+        await form_cluster(cluster, 1, 2)
+        return
+    for number in range(3):
+        cluster.start(number)
+    await cluster.ready()
+
+
+async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
+    if cluster.settings.secret is None:
+        await join_client(cluster, number, *(s.name for s in services(number)), **settings)
+        return
+    ring = replace(cluster.settings.ring, participate=False)
+    cluster.start(number, client=True, ring=ring, **settings)
+    await cluster.wait_until(lambda: is_ready(cluster, number), 10.0)
+
+
+async def network_problems(cluster: Cluster, number: int = 0) -> list[str]:
+    """Return the findings about the network, which must arrive within the default timeout."""
+    started = cluster.now
+    snapshot = await take_snapshot(cluster[number], cluster[number]._kernel.runtime.clock, 1.0)
+    assert cluster.now - started < 4.5
+    words = ("likely cause", "not tested", "not responding")
+    return [each.problem for each in diagnose(snapshot) if any(w in each.problem for w in words)]
+
+
+def reported(cluster: Cluster) -> list[tuple[int, Any]]:
+    kinds = AddressUnreachable | AddressReachable
+    return [(note.node, note.what) for note in cluster.notes if isinstance(note.what, kinds)]
+
+
+@pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
+def test_doctor_names_the_pair_the_port_and_the_cause(settings: Settings) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        hub = cluster.hub
+
+        async def expect(*parts: str) -> None:
+            problems = await network_problems(cluster)
+            assert [all(part in each for part in parts) for each in problems] == [True], problems
+            for faults in (hub.rejected, hub.mtus, hub.udp_blocked, hub.forwards):
+                faults.clear()
+            hub.inbound_denied.pop(f"n{INSTANCE}", None)
+
+        await start_members(cluster)
+        cluster.deny_inbound(CALLER)
+        await start_client(cluster, INSTANCE)
+        await start_client(cluster, CALLER)
+        await cluster.wait_until(lambda: bool(cluster[CALLER].discovery.instances("shop")), 5.0)
+        await cluster[CALLER].call(PRICE)
+        await cluster.sleep(2.0)
+        for number in range(3):
+            assert await network_problems(cluster, number) == []
+
+        address = cluster[INSTANCE]._kernel.local.address
+        target = f"cannot reach {cluster[INSTANCE].name} at {address} (TCP port {address.port})"
+        pair = f"{cluster[CALLER].name} {target}"
+        hub.rejected.add((f"n{CALLER}", f"n{INSTANCE}"))
+        await expect(pair, "firewall that rejects")
+        cluster.deny_inbound(INSTANCE)
+        await expect(f"{cluster[CALLER].name}, n0, n1, n2 {target}", "firewall that drops")
+        for direction in (1, -1):
+            hub.mtus[(f"n{CALLER}", f"n{INSTANCE}")[::direction]] = 4000  # type: ignore[index]
+            await expect(pair, "MTU: small frames pass")
+        hub.forwards[address] = cluster[1]._kernel.local.address
+        await expect(target, "NAT", "different process")
+        hub.forwards.clear()
+        cluster.block_udp([1], [2])
+        await expect("n1 cannot reach n2 at 10.0.0.3:7946 (UDP port 7946)", "blocked UDP")
+
+        cluster.set_fault_profile(loss=0.05)
+        assert await network_problems(cluster) == []
+        assert await cluster[CALLER].call(PRICE) == 7
+        assert reported(cluster) == []
+
+    run(scenario, settings)
+
+
+def test_a_process_with_a_wrong_secret_is_reported_while_it_keeps_trying() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start_members(cluster)
+        cluster.start(NEWCOMER, secret=format_key(bytes(32)))
+        await cluster.sleep(5.0)
+        [problem] = await network_problems(cluster)
+        assert problem.startswith("a process on 10.0.0.6 keeps failing to authenticate with n0 at")
+        assert "wrong secret" in problem
+
+        cluster.crash(NEWCOMER)
+        await cluster.sleep(2 * cluster.settings.gossip.reconnect_interval)
+        assert await network_problems(cluster) == []
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("role", ["member", "client", "untrusted"])
+def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start_members(cluster)
+        advertise = Address("192.168.7.7", 7946)
+        if role == "member":
+            cluster.start(NEWCOMER, advertise=str(advertise))
+        else:
+            await start_client(cluster, NEWCOMER, advertise=str(advertise))
+        await cluster.wait_until(lambda: bool(reported(cluster)), 5.0)
+        await cluster.sleep(15.0)
+
+        [(number, message)] = reported(cluster)
+        assert number == NEWCOMER
+        assert all(part in message.reason for part in (str(advertise), "10.0.0.6", "`advertise`"))
+        [problem] = [each for each in await network_problems(cluster) if "likely cause" in each]
+        assert f"at {advertise} (TCP port 7946, seen as 10.0.0.6)" in problem
+        assert "NAT" in problem
+
+        # A load balancer starts forwarding only now, so readiness can't have waited for it.
+        await cluster[NEWCOMER].wait_ready(30.0)
+        cluster.hub.forwards[advertise] = Address("10.0.0.6", 7946)
+        await cluster.sleep(10.0)
+        assert reported(cluster)[1:] == [(NEWCOMER, AddressReachable(advertise))]
+        assert await network_problems(cluster) == []
+
+    run(scenario, SETTINGS if role == "untrusted" else SHARED_SECRET)
+
+
+def test_a_seed_that_cannot_bootstrap_because_of_its_address_says_so() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for number in range(2):
+            cluster.start(number, advertise=f"192.168.7.{number + 1}:7946")
+        await cluster.sleep(15.0)
+
+        assert sorted(number for number, _ in reported(cluster)) == [0, 1]
+        with pytest.raises(NoQuorumError, match=r"coming from 10\.0\.0\.1; set `advertise`"):
+            await cluster[0].wait_ready(0.1)
+        assert sum("set `advertise`" in str(note.what) for note in cluster.notes) == 2
+
+    run(scenario)
+
+
+def test_an_untrusted_client_cannot_scan_ports_with_dial_backs() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start_members(cluster)
+        await start_client(cluster, CALLER)
+        links, member = cluster[CALLER]._kernel.transport.links, cluster[0]._kernel.local.address
+        hello = links.me()
+
+        async def claim(address: Address) -> tuple[str, int]:
+            links.me, started = lambda: replace(hello, address=address), cluster.now
+            probe = await probe_tcp(links, member, None, PathProbe(dial_back=True), 5.0)
+            return probe.dial_back, int(cluster.now - started)
+
+        await cluster.hub.host("neighbor", ip=hello.address.host).listen(Address("", 22))
+        assert await claim(hello.address) == ("ok", 0)
+        assert await claim(Address("10.0.0.2", 7946)) == ("", 0)
+        for port in (22, 23):
+            assert await claim(Address(hello.address.host, port)) == ("failed", 1)
+
+    run(scenario, SETTINGS)
+
+
+def test_one_cause_gives_one_short_finding_however_large_the_cluster() -> None:
+    paths = [
+        PathResult(f"n{n}", Address(f"10.0.0.{n}", 7946), TcpProbe("ok"), "mtu") for n in range(200)
+    ]
+    reports = {f"n{n}": ReachabilityReport(tuple(paths[n + 1 :][:TARGETS_MAX])) for n in range(200)}
+
+    [finding] = diagnose_paths(reports)
+
+    assert "MTU: small datagrams pass" in finding.problem
+    assert len(finding.problem) < 700
