@@ -706,6 +706,12 @@ class Settings(Section, frozen=True, kw_only=True):
     node bootstraps alone, and other machines join with a `join_token` instead of a secret.
     """
 
+    bootstrap_expect: Annotated[int, Meta(ge=0, le=_SEEDS_MAX)] = 0
+    """The number of nodes that start a new cluster together. Set it, to the same value on all of
+    them, if a seed is a name that reaches several nodes, such as a Kubernetes headless service.
+    With 0, each seed must stand for one node. It has no effect once the cluster exists.
+    """
+
     cluster: str = _DEFAULT_CLUSTER
     """The cluster's label. Nodes with different labels ignore each other."""
 
@@ -1219,6 +1225,14 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(settings.seeds)}"
     if settings.bootstrap == "join" and not (settings.seeds or settings.join_token):
         yield "bootstrap: `join` requires at least one seed address; set seeds"
+    is_alone = settings.bootstrap in ("solo", "tokens") or not (
+        settings.seeds or settings.join_token
+    )
+    if settings.bootstrap_expect > 1 and is_alone and not settings.client:
+        yield (
+            "bootstrap_expect: this node would bootstrap a cluster alone; set seeds and "
+            "bootstrap=seeds, or remove bootstrap_expect"
+        )
     if settings.raft.observer and (settings.data_dir or not settings.seeds):
         yield (
             "raft.observer: an observer requires at least one seed address; set seeds and remove "

@@ -199,6 +199,15 @@ class RandomSource(Protocol):
     def shuffle(self, x: MutableSequence[Any]) -> None: ...
 
 
+def is_ip_address(address: str) -> bool:
+    """Return whether the host in `host:port` is an IP address rather than a name."""
+    try:
+        ipaddress.ip_address(parse_address(address).host)
+    except ValueError:
+        return False
+    return True
+
+
 def is_loopback(address: str) -> bool:
     """Return whether `host:port` is `localhost` or a loopback IP address, without a DNS lookup."""
     try:

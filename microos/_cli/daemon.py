@@ -178,6 +178,13 @@ def parser() -> argparse.ArgumentParser:
         "seed nodes, `solo` bootstraps on this node alone, `join` only joins an existing cluster, "
         "and `tokens` is like `solo` but requires a join token from every other node",
     )
+    add(
+        "--bootstrap-expect",
+        metavar="N",
+        type=int,
+        help="bootstrap a new cluster once N nodes have found each other; required if a seed is a "
+        "name that reaches several nodes",
+    )
 
     add = parser.add_argument_group("service options").add_argument
     add(

@@ -107,7 +107,7 @@ class Kernel:
             from microos._cluster.admission.admission import AdmissionController
 
             self.admission = AdmissionController(
-                local, keys, self.access, transport, members, log, self.reencryption
+                local, keys, self.access, transport, members, finder.seeds, log, self.reencryption
             )
 
         parts = GroupParts(
@@ -164,12 +164,10 @@ class Kernel:
         if self.settings.raft.observer:
             members.adverts.set_has_log(False)
         members.health.begin()
-        await seeds.resolve()
+        seeds.start(nursery)
         nursery.start_soon(self.calls.run)
         nursery.start_soon(self.transport.links.run, *local.listeners)
         nursery.start_soon(members.gossip.run)
-        if seeds.has_names:
-            nursery.start_soon(seeds.keep_resolving)
         nursery.start_soon(self._role.run, recovered)
         nursery.start_soon(self.readiness.log_waiting)
         nursery.start_soon(self.readiness.poll_conditions)

@@ -21,6 +21,7 @@ from microos._cluster.diagnostics import AwaitingData, DiskFull, DiskWritable, N
 from microos._cluster.formation.join import ClusterFinder
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
+from microos._cluster.membership.seeds import SeedsUnresolved
 from microos._cluster.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
@@ -85,6 +86,7 @@ class NodeReadiness:
         missing = self._members.gossip.core.seeds_missing()
         # A seed that has accepted the connection is about to send its member table.
         is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
+        is_pending |= self._finder.seeds.is_resolving
         return bool(missing) and len(self._members.all()) == 1 and not is_pending
 
     async def wait_ready(self, timeout: float = inf) -> None:
@@ -127,7 +129,7 @@ class NodeReadiness:
         if isinstance(group, ClientGroup) and group.problem and not is_ready:
             problems.append(group.problem)
         if group is None or (local.never_holds_log and not is_ready):
-            waiting = self._finder.seeds.waiting(local.address, seeds_ok=not problems)
+            waiting = self._finder.waiting(seeds_ok=not problems)
             return f"no cluster found yet: {'; '.join([*problems, waiting])}"
         if not is_ready and local.files.quarantined:
             return (
@@ -156,12 +158,17 @@ class NodeReadiness:
         """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""
         # The reason alternates as a client tries one member after another.
         healthy_at, logged = self._clock.now(), deque[str](maxlen=16)
+        is_dns_reported = False
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             reason, now = self.reason(), self._clock.now()
+            unresolved = self._finder.seeds.resolution_problem()
             if not reason:
                 healthy_at = now
                 logged.clear()
+                if unresolved and not is_dns_reported:
+                    self._telemetry.emit("node", SeedsUnresolved(unresolved))
+                    is_dns_reported = True
             elif self.unreachable and self.unreachable in reason:
                 continue  # It has been logged, and the rest of the reason is only a symptom.
             elif reason not in logged and self.storage == "ok":  # Storage has its own events.
@@ -169,6 +176,7 @@ class NodeReadiness:
                 if has_problem or now - healthy_at > LOG_WAITING_AFTER:
                     self._telemetry.emit("node", NodeNotReady(reason))
                     logged.append(reason)
+                    is_dns_reported |= bool(unresolved)
 
     def _seed_problems(self) -> list[str]:
         local, seeds = self._local, self._finder.seeds

@@ -19,8 +19,10 @@ import resource
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -48,6 +50,9 @@ EXHAUSTED_BACKOFF = 0.1
 _EXHAUSTED = (errno.ENOBUFS, errno.ENOMEM)
 _PROPAGATED_ERRNOS = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, errno.ENFILE)
 """The errors that `accept` propagates: an invalid listener, or too many open files."""
+
+LOOKUPS_MAX = 4
+"""Maximum threads per process that look up one name, including those of nodes that have closed."""
 
 ROOT = 0
 """The user ID of root."""
@@ -303,8 +308,18 @@ class SystemNetwork:
     async def resolve(self, host: str, port: int) -> Sequence[Address]:
         # Passing a string would load the IDNA codec, even for an IP address.
         name = host.encode() if host.isascii() else host
+        thread_name = f"microos-dns {host}"
+        while sum(thread.name == thread_name for thread in threading.enumerate()) >= LOOKUPS_MAX:
+            await trio.sleep(EXHAUSTED_BACKOFF)
         try:
-            found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+            # A lookup can't be interrupted, so cancellation abandons its daemon thread. It has its
+            # own limiter, because an outage would otherwise starve every other user of threads.
+            found = await trio.to_thread.run_sync(
+                partial(socket.getaddrinfo, name, port, type=socket.SOCK_STREAM),
+                thread_name=thread_name,
+                abandon_on_cancel=True,
+                limiter=trio.CapacityLimiter(1),
+            )
         except UnicodeError as error:
             raise OSError(errno.EINVAL, f"expected a host name, got {host!r}") from error
         return tuple(dict.fromkeys(_address(sockaddr) for *_, sockaddr in found))

@@ -1,30 +1,30 @@
 """Cluster bootstrap: the seed nodes agree on exactly one new cluster.
 
-Every node is configured with the same seed addresses. The sorted addresses form the list of
-*acceptors*, each represented by whichever node is listening at that address. The acceptors run
-single-decree Paxos to choose the cluster's ID and initial voters. Because the list is fixed, any
-two majorities have at least one acceptor in common, so a chosen value is never lost.
+Every node is configured with the same seed list. The nodes that it reaches are the *acceptors*,
+which run single-decree Paxos to choose the cluster's ID and initial voters. `seed_census.py`
+identifies them and sizes the quorum so that any two quorums have a node in common, whatever each
+node's DNS responses are. A chosen value is therefore never lost.
 
     proposer                               every acceptor
       Prepare(ballot) ───────────────────▶ persist the promise, then
       ◀────────── Promise(accepted value)
       Accept(ballot, cluster) ───────────▶ persist the value, then
       ◀───────────────────────── Accepted
-      chosen by a majority: broadcast Chosen(cluster)
+      chosen by a quorum: broadcast Chosen(cluster)
 
-Unless it discovers an existing cluster, the first live acceptor in the list makes a proposal once a
-majority has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
+Unless it discovers an existing cluster, the acceptor with the lowest address makes a proposal once a
+quorum has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
 `RANK_DELAY`. These delays reduce the chance of dueling proposers, but aren't required for safety.
 An acceptor that has made a promise but never learns the result starts a new round with a higher
 ballot, so a proposer that crashes mid-round can't block the bootstrap.
 
-An acceptor that loses its disk during the bootstrap may break its promise, so the seeds must keep
-their disks until it completes.
+An acceptor that loses its disk returns as a different node, without its promises, so the seeds must
+keep their disks until the bootstrap completes.
 
 Source: Lamport, "Paxos Made Simple" (2001), §2.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Annotated, Any
 
@@ -36,7 +36,6 @@ from microos._base.hashing import xxh3
 from microos._base.types import (
     LEAP,
     LEAP_INTERVAL,
-    Address,
     NodeId,
     RandomSource,
     is_leap,
@@ -45,20 +44,40 @@ from microos.raft.entry import InitialCluster
 from microos.settings import RaftSettings
 
 RANK_DELAY = 2.0
-"""Delay between the proposals of consecutive live acceptors in the seed list, in seconds."""
+"""Delay between the proposals of consecutive live acceptors, in seconds."""
 
 ROUND_TIMEOUT = 1.0
 """Minimum interval between Paxos rounds, in seconds. Up to 100% of jitter is added."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-_Acceptors = Annotated[tuple[Address, ...], msgspec.Meta(max_length=1024)]
+
+
+class SeedList(msgspec.Struct, frozen=True, array_like=True):
+    """The settings that nodes must share to bootstrap a cluster together."""
+
+    entries: Annotated[tuple[str, ...], msgspec.Meta(max_length=1024)] = ()
+    """The sorted seeds as configured, without resolving them. Empty on a node that only joins."""
+    expected: _Count = 0
+    """The `bootstrap_expect` setting."""
+
+    def __str__(self) -> str:
+        return ", ".join(self.entries) + f" with bootstrap_expect={self.expected}" * bool(
+            self.expected
+        )
+
+
+class AcceptorSet(msgspec.Struct, frozen=True):
+    """The live acceptors in the order in which they propose, and how many of them must agree."""
+
+    nodes: tuple[NodeId, ...] = ()
+    quorum: int = 1
 
 
 class PaxosBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A proposal number. Ballots are totally ordered, and no two proposers share one."""
 
     counter: _Count = 0
-    acceptor: _Count = 0
+    proposer: NodeId = NodeId("")
 
 
 _NONE = PaxosBallot()
@@ -67,21 +86,21 @@ _NONE = PaxosBallot()
 class BootstrapState(msgspec.Struct, frozen=True, array_like=True):
     """The acceptor state that must survive a restart until the bootstrap completes."""
 
-    acceptors: _Acceptors
-    """The acceptor list for which these ballots are valid."""
+    seeds: SeedList
+    """The seed list for which these ballots are valid."""
     promised: PaxosBallot = _NONE
     accepted: PaxosBallot = _NONE
     value: InitialCluster | None = None
     """The value accepted with ballot `accepted`."""
 
 
-# Messages. A ballot is only valid for one acceptor list, so every message except `BootstrapChosen`
-# includes a digest of that list.
+# Messages. A ballot is only valid for one seed list, so every message except `BootstrapChosen`
+# includes that list or its digest.
 
 
 class BootstrapPrepare(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ballot: PaxosBallot
-    acceptors: _Acceptors
+    seeds: SeedList
 
 
 class BootstrapPromise(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -113,9 +132,17 @@ class BootstrapReject(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class BootstrapChosen(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Announces the cluster that a majority of the acceptors has chosen."""
+    """Announces the cluster that a quorum of the acceptors has chosen."""
 
     cluster: InitialCluster
+
+
+class SeedView(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """The nodes that the sender reaches through the seeds; see `seed_census.py`."""
+
+    seeds: SeedList
+    nodes: tuple[tuple[NodeId, ...], ...]
+    """The nodes that each entry reaches."""
 
 
 BootstrapMessage = (
@@ -125,6 +152,7 @@ BootstrapMessage = (
     | BootstrapAccepted
     | BootstrapReject
     | BootstrapChosen
+    | SeedView
 )
 decode_bootstrap_message: Decoder[BootstrapMessage] = Decoder(BootstrapMessage)
 
@@ -146,16 +174,16 @@ class BootstrapRoundLost(msgspec.Struct, frozen=True):
 class AcceptorsDiffer(msgspec.Struct, frozen=True):
     """Another node has a different seed list, so it can't bootstrap a cluster with this node."""
 
-    sender: Address
-    theirs: tuple[Address, ...]
-    ours: tuple[Address, ...]
+    sender: NodeId
+    theirs: SeedList
+    ours: SeedList
 
 
 class AcceptorsChanged(msgspec.Struct, frozen=True):
     """The seed list changed after this node accepted a value, so it no longer acts as acceptor."""
 
-    before: tuple[Address, ...]
-    now: tuple[Address, ...]
+    before: SeedList
+    now: SeedList
 
 
 class BootstrapEnded(msgspec.Struct, frozen=True):
@@ -170,7 +198,7 @@ class BootstrapEffects(msgspec.Struct):
 
     persist: BootstrapState | None = None
     """State that must be durable before any message is sent."""
-    messages: list[tuple[Address, BootstrapMessage]] = []
+    messages: list[tuple[NodeId, BootstrapMessage]] = []
     bootstrapped: InitialCluster | None = None
     """The resulting cluster, reported once. `voters` is empty if only the cluster ID is known."""
     diagnostics: list[object] = []
@@ -181,23 +209,25 @@ class _PaxosRound(msgspec.Struct):
 
     ballot: PaxosBallot
     deadline: float
-    promises: dict[Address, tuple[PaxosBallot, InitialCluster | None]]
+    acceptors: AcceptorSet
+    """The acceptors when the round started. Only their responses count."""
+    promises: dict[NodeId, tuple[PaxosBallot, InitialCluster | None]]
     value: InitialCluster | None = None
     """The proposed value, or None while promises are still being collected."""
-    acceptances: dict[Address, None] = msgspec.field(default_factory=dict)
+    acceptances: dict[NodeId, None] = msgspec.field(default_factory=dict)
 
 
 class Bootstrap:
     """The bootstrap state machine of one node.
 
-    Acceptors both vote and propose, while other nodes just wait for the result.
+    A node votes whenever a proposer asks it to, but proposes only if it knows that it is an
+    acceptor. Other nodes just wait for the result.
     """
 
     def __init__(
         self,
         me: NodeId,
-        acceptor: Address | None,
-        acceptors: Sequence[Address],
+        seeds: SeedList,
         state: BootstrapState | None,
         *,
         settings: RaftSettings,
@@ -209,9 +239,7 @@ class Bootstrap:
 
         Args:
             me: This node's ID.
-            acceptor: The acceptor that this node represents, or None if it isn't an acceptor.
-            acceptors: The seed addresses, which must be the same on every node but may be in any
-                order. If empty, the node waits for the result without participating.
+            seeds: The seed list. If it is empty, the node waits for the result without voting.
             state: The state persisted before the restart, if any.
             settings: Supplies `quiet` and `voters`.
             random: Source of the jitter between rounds.
@@ -219,64 +247,56 @@ class Bootstrap:
             now: The node's clock, in seconds.
         """
         self._me = me
-        self._acceptors = tuple(sorted(set(acceptors)))
-        assert acceptor is None or acceptor in self._acceptors
         assert len(cluster_id) == 16
-        self._acceptor = acceptor
-        self._digest = xxh3(encode(self._acceptors))
+        self._seeds = seeds
+        self._may_vote = bool(seeds.entries)
+        self._digest = xxh3(encode(seeds))
         self._settings = settings
         self._random = random
         self._cluster_id = cluster_id
-        self._majority = len(self._acceptors) // 2 + 1
         self._out = BootstrapEffects()
         self._state = self._resumed(state)
         self._highest = self._state.promised
         """The highest ballot seen so far."""
-        self._reachable: dict[Address, NodeId] = {}
+        self._acceptors = AcceptorSet()
         self._eligible: tuple[NodeId, ...] = ()
-        self._majority_since = inf
-        """When a majority of the acceptors became reachable, or infinity if there is none."""
+        self._quorum_since = inf
+        """When a quorum of the acceptors became reachable, or infinity if there is none."""
         self._next_leap = self._not_before = now
         self._round: _PaxosRound | None = None
         self._cluster: InitialCluster | None = None
 
     def _resumed(self, state: BootstrapState | None) -> BootstrapState:
-        fresh = BootstrapState(self._acceptors)
-        if state is None or state.acceptors == self._acceptors:
+        fresh = BootstrapState(self._seeds)
+        if state is None or state.seeds == self._seeds:
             return state or fresh
         if state.value is not None:
             # A majority of the previous acceptors may have chosen this value, so voting again could
             # bootstrap a second cluster.
-            self._out.diagnostics.append(AcceptorsChanged(state.acceptors, self._acceptors))
-            self._acceptor = None
+            self._out.diagnostics.append(AcceptorsChanged(state.seeds, self._seeds))
+            self._may_vote = False
         # A promise without an accepted value can be discarded, because ballots for the previous
-        # acceptor list are ignored from now on.
+        # seed list are ignored from now on.
         return fresh
 
     # Requests.
 
     def update_reachable(
-        self, by_acceptor: Mapping[Address, NodeId], eligible: Sequence[NodeId], now: float
+        self, acceptors: AcceptorSet, eligible: Sequence[NodeId], now: float
     ) -> None:
         """Update the reachable acceptors and the eligible voters. Cost: O(acceptors).
 
         Args:
-            by_acceptor: The live node at each acceptor address. This node may be omitted.
+            acceptors: The live acceptors, including this node if it is one.
             eligible: The live nodes that may become voters. If empty, only this node is eligible.
             now: The node's clock, in seconds.
         """
-        self._reachable = {
-            acceptor: by_acceptor[acceptor]
-            for acceptor in self._acceptors
-            if acceptor in by_acceptor
-        }
-        if self._acceptor is not None:
-            self._reachable[self._acceptor] = self._me
+        self._acceptors = acceptors
         self._eligible = tuple(sorted(eligible)) or (self._me,)
-        if len(self._reachable) < self._majority:
-            self._majority_since = inf
-        elif self._majority_since == inf:
-            self._majority_since = now
+        if self._me not in acceptors.nodes or len(acceptors.nodes) < acceptors.quorum:
+            self._quorum_since = inf
+        elif self._quorum_since == inf:
+            self._quorum_since = now
 
     def cluster_discovered(self, cluster: InitialCluster, now: float) -> None:
         """Adopt a cluster discovered through gossip.
@@ -292,15 +312,15 @@ class Bootstrap:
 
     # Input and output.
 
-    def receive(self, message: BootstrapMessage, sender: Address, now: float) -> None:
-        """Process a message from the node at `sender`. Invalid messages are ignored."""
+    def receive(self, message: BootstrapMessage, sender: NodeId, now: float) -> None:
+        """Process a message from another node. Invalid messages are ignored."""
         if isinstance(message, BootstrapChosen):
             if _is_valid(message.cluster):
                 self._finish(message.cluster, chosen_here=False)
             return
-        if self._acceptor is None or sender not in self._acceptors or sender == self._acceptor:
+        if not self._may_vote or sender == self._me or isinstance(message, SeedView):
             return
-        if not self._has_same_acceptors(message, sender):
+        if not self._has_same_seeds(message, sender):
             return
         ballot = message.promised if isinstance(message, BootstrapReject) else message.ballot
         if is_leap(ballot.counter, self._highest.counter):
@@ -330,7 +350,7 @@ class Bootstrap:
     @property
     def deadline(self) -> float:
         """When to call `wake` next, or infinity while there is nothing to propose."""
-        if self._cluster is not None or self._acceptor is None:
+        if self._cluster is not None or not self._may_vote:
             return inf
         if self._round is not None:
             return self._round.deadline
@@ -344,10 +364,10 @@ class Bootstrap:
     # Acceptor.
 
     def _respond_to_proposer(
-        self, message: BootstrapPrepare | BootstrapAccept, sender: Address, now: float
+        self, message: BootstrapPrepare | BootstrapAccept, sender: NodeId, now: float
     ) -> None:
         ballot = message.ballot
-        if self._acceptors[ballot.acceptor : ballot.acceptor + 1] != (sender,):
+        if ballot.proposer != sender:
             return
         if self._cluster is not None:
             if self._cluster.voters:
@@ -385,31 +405,35 @@ class Bootstrap:
         if ballot == self._state.accepted:
             assert value == self._state.value  # Each ballot proposes at most one value.
             return
-        self._state = BootstrapState(self._acceptors, ballot, ballot, value)
+        self._state = BootstrapState(self._seeds, ballot, ballot, value)
         self._out.persist = self._state
 
     # Proposer.
 
     def _proposal_time(self) -> float:
         """Return when this acceptor may propose, giving higher-ranked acceptors a head start."""
-        assert self._acceptor is not None
-        rank = sum(acceptor < self._acceptor for acceptor in self._reachable)
-        return self._majority_since + self._settings.quiet + RANK_DELAY * rank
+        if self._quorum_since == inf:
+            return inf
+        rank = self._acceptors.nodes.index(self._me)
+        return self._quorum_since + self._settings.quiet + RANK_DELAY * rank
 
     def _propose(self, now: float) -> None:
-        assert self._acceptor is not None
-        ballot = PaxosBallot(self._highest.counter + 1, self._acceptors.index(self._acceptor))
+        ballot = PaxosBallot(self._highest.counter + 1, self._me)
         self._highest = ballot
         self._promise(ballot)
         own = (self._state.accepted, self._state.value)
-        self._round = _PaxosRound(ballot, now + self._round_timeout(), {self._acceptor: own})
+        self._round = _PaxosRound(
+            ballot, now + self._round_timeout(), self._acceptors, {self._me: own}
+        )
         self._out.diagnostics.append(BootstrapRoundStarted(ballot))
-        self._broadcast(BootstrapPrepare(ballot, self._acceptors))
+        self._broadcast(BootstrapPrepare(ballot, self._seeds))
         self._start_accept_phase()
 
-    def _promised(self, message: BootstrapPromise, sender: Address) -> None:
+    def _promised(self, message: BootstrapPromise, sender: NodeId) -> None:
         round = self._round
         if round is None or round.ballot != message.ballot or round.value is not None:
+            return
+        if sender not in round.acceptors.nodes:
             return
         if (message.accepted == _NONE) != (message.value is None):
             return
@@ -419,28 +443,28 @@ class Bootstrap:
         self._start_accept_phase()
 
     def _start_accept_phase(self) -> None:
-        """Start phase 2 once a majority of the acceptors has promised.
+        """Start phase 2 once a quorum of the acceptors has promised.
 
         The proposer must propose the accepted value with the highest ballot, because that value may
         already have been chosen. If no value has been accepted, a new cluster is proposed.
         """
         round = self._round
         assert round is not None
-        if len(round.promises) < self._majority:
+        if len(round.promises) < round.acceptors.quorum:
             return
         _, value = max(round.promises.values(), key=lambda promise: promise[0])
         round.value = self._new_cluster(round) if value is None else value
         self._accept(round.ballot, round.value)
         self._broadcast(BootstrapAccept(round.ballot, self._digest, round.value))
-        assert self._acceptor is not None
-        self._accepted(round.ballot, self._acceptor)
+        self._accepted(round.ballot, self._me)
 
-    def _accepted(self, ballot: PaxosBallot, sender: Address) -> None:
+    def _accepted(self, ballot: PaxosBallot, sender: NodeId) -> None:
         round = self._round
         if round is None or round.ballot != ballot or round.value is None:
             return
-        round.acceptances[sender] = None
-        if len(round.acceptances) >= self._majority:
+        if sender in round.acceptors.nodes:
+            round.acceptances[sender] = None
+        if len(round.acceptances) >= round.acceptors.quorum:
             self._finish(round.value, chosen_here=True)
 
     def _rejected(self, message: BootstrapReject, now: float) -> None:
@@ -464,16 +488,10 @@ class Bootstrap:
 
         The cluster ID is derived from the ballot, so one ID never refers to two sets of voters.
         """
-        responded = [
-            self._reachable[acceptor] for acceptor in round.promises if acceptor in self._reachable
-        ]
-        reachable = [
-            self._reachable[acceptor] for acceptor in self._acceptors if acceptor in self._reachable
-        ]
         eligible = dict.fromkeys(self._eligible)
         order = [
             node_id
-            for node_id in (self._me, *responded, *reachable, *self._eligible)
+            for node_id in (*round.promises, *self._acceptors.nodes, *self._eligible)
             if node_id in eligible
         ]
         chosen = tuple(dict.fromkeys(order))[: voters_for(len(eligible), self._settings.voters)]
@@ -494,38 +512,38 @@ class Bootstrap:
     def _round_timeout(self) -> float:
         return jittered(ROUND_TIMEOUT, (1.0, 2.0), self._random)
 
-    def _has_same_acceptors(self, message: Any, sender: Address) -> bool:
+    def _has_same_seeds(self, message: Any, sender: NodeId) -> bool:
         if not isinstance(message, BootstrapPrepare):
             return bool(message.seed_digest == self._digest)
-        if message.acceptors == self._acceptors:
+        if message.seeds == self._seeds:
             return True
-        self._out.diagnostics.append(AcceptorsDiffer(sender, message.acceptors, self._acceptors))
+        self._out.diagnostics.append(AcceptorsDiffer(sender, message.seeds, self._seeds))
         return False
 
     def _broadcast(self, message: BootstrapMessage) -> None:
-        for acceptor in self._acceptors:
-            if acceptor != self._acceptor:
+        for acceptor in self._acceptors.nodes:
+            if acceptor != self._me:
                 self._send(acceptor, message)
 
-    def _send(self, to: Address, message: BootstrapMessage) -> None:
+    def _send(self, to: NodeId, message: BootstrapMessage) -> None:
         self._out.messages.append((to, message))
 
     def check(self) -> None:
         """Assert all invariants."""
         state = self._state
-        assert state.acceptors == self._acceptors
+        assert state.seeds == self._seeds
         assert state.accepted <= state.promised <= self._highest
         assert (state.accepted == _NONE) == (state.value is None)
         assert state.value is None or _is_valid(state.value)
         round = self._round
         if round is not None:
             assert self._cluster is None
-            assert self._acceptor is not None
+            assert self._may_vote
             assert round.ballot == state.promised
-            assert self._acceptors[round.ballot.acceptor] == self._acceptor
-            assert self._acceptor in round.promises
-            assert len(round.acceptances) < self._majority
-            assert (round.value is not None) == (len(round.promises) >= self._majority)
+            assert round.ballot.proposer == self._me
+            assert self._me in round.promises
+            assert len(round.acceptances) < round.acceptors.quorum
+            assert (round.value is not None) == (len(round.promises) >= round.acceptors.quorum)
             assert round.value is None or state.accepted == round.ballot
 
 

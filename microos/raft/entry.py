@@ -173,7 +173,7 @@ class InitialCluster(msgspec.Struct, frozen=True, array_like=True):
     voters: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=5)] = ()
     """The 1, 3 or 5 initial voters, sorted. Empty if only the cluster ID is known."""
     seed_digest: int = 0
-    """Digest of the acceptor list that chose this value, or 0 if no Paxos round was held."""
+    """Digest of the seed list that chose this value, or 0 if no Paxos round was held."""
 
     def mark(self) -> SnapshotMark:
         """Return the position of the snapshot that each initial voter's log starts from."""

@@ -654,7 +654,7 @@ def test_a_node_without_reachable_seeds_keeps_trying_and_reports_it() -> None:
     run_cluster(scenario, 3, seed=15, first=1)
 
 
-def test_no_cluster_is_bootstrapped_before_all_seed_names_resolve() -> None:
+def test_no_cluster_is_bootstrapped_before_a_majority_of_the_seed_names_resolve() -> None:
     seeds = tuple(f"host{number}:{PORT}" for number in range(3))
 
     async def scenario(cluster: Cluster) -> None:

@@ -10,12 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base.codec import encode
-from microos._base.types import Address, Index, NodeId, Term
+from microos._base.types import Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import (
     RANK_DELAY,
     AcceptorsChanged,
     AcceptorsDiffer,
+    AcceptorSet,
     Bootstrap,
     BootstrapAccept,
     BootstrapChosen,
@@ -25,6 +26,7 @@ from microos.raft.bootstrap import (
     BootstrapReject,
     BootstrapState,
     PaxosBallot,
+    SeedList,
     decode_bootstrap_message,
     single_node_cluster,
     voters_for,
@@ -34,11 +36,9 @@ from microos.settings import RaftSettings
 from tests.sim.fuzzer import MessageFuzzer
 
 SETTINGS = RaftSettings()
-FIVE = tuple(Address(f"10.0.0.{n}", 7000) for n in range(1, 6))
-
-
-def node(acceptor: Address) -> NodeId:
-    return NodeId(f"node-{acceptor.host}")
+FIVE = tuple(NodeId(f"node-{n}") for n in range(1, 6))
+FIVE_SEEDS = SeedList(tuple(f"{node_id}:7000" for node_id in FIVE))
+THREE_SEEDS = SeedList(FIVE_SEEDS.entries[:3])
 
 
 class Simulation:
@@ -47,21 +47,20 @@ class Simulation:
     def __init__(self, count: int, seed: int = 0) -> None:
         self.random = random.Random(seed)
         self.acceptors = FIVE[:count]
-        self.disks: dict[Address, BootstrapState | None] = dict.fromkeys(self.acceptors)
-        self.up: dict[Address, Bootstrap] = {}
+        self.disks: dict[NodeId, BootstrapState | None] = dict.fromkeys(self.acceptors)
+        self.up: dict[NodeId, Bootstrap] = {}
         self.reachable = {acceptor: set(self.acceptors) for acceptor in self.acceptors}
-        self.wire: list[tuple[Address, Address, bytes]] = []
-        self.bootstrapped: dict[Address, InitialCluster] = {}
-        self.accepted: dict[tuple[PaxosBallot, bytes], set[Address]] = {}
+        self.wire: list[tuple[NodeId, NodeId, bytes]] = []
+        self.bootstrapped: dict[NodeId, InitialCluster] = {}
+        self.accepted: dict[tuple[PaxosBallot, bytes], set[NodeId]] = {}
         self.now = 100.0
         for acceptor in self.acceptors:
             self.start(acceptor)
 
-    def start(self, acceptor: Address) -> None:
+    def start(self, acceptor: NodeId) -> None:
         self.up[acceptor] = Bootstrap(
-            node(acceptor),
             acceptor,
-            self.acceptors,
+            SeedList(FIVE_SEEDS.entries[: len(self.acceptors)]),
             self.disks[acceptor],
             settings=SETTINGS,
             random=self.random,
@@ -70,17 +69,16 @@ class Simulation:
         )
         self.update_reachable(acceptor)
 
-    def update_reachable(self, acceptor: Address) -> None:
-        seen = {
-            s: node(s) for s in self.acceptors if s in self.reachable[acceptor] and s in self.up
-        }
-        self.up[acceptor].update_reachable(seen, sorted(seen.values()), self.now)
+    def update_reachable(self, acceptor: NodeId) -> None:
+        seen = tuple(s for s in self.acceptors if s in self.reachable[acceptor] and s in self.up)
+        majority = len(self.acceptors) // 2 + 1
+        self.up[acceptor].update_reachable(AcceptorSet(seen, majority), seen, self.now)
 
     def update_all_reachable(self) -> None:
         for acceptor in list(self.up):
             self.update_reachable(acceptor)
 
-    def turn(self, acceptor: Address, *, crash: str = "") -> None:
+    def turn(self, acceptor: NodeId, *, crash: str = "") -> None:
         """Execute a core's effects, optionally crashing before or after the write."""
         core = self.up[acceptor]
         core.check()
@@ -99,7 +97,7 @@ class Simulation:
         if not crash:
             self.wire += [(acceptor, to, encode(message)) for to, message in effects.messages]
 
-    def wake(self, acceptor: Address, *, crash: str = "") -> None:
+    def wake(self, acceptor: NodeId, *, crash: str = "") -> None:
         self.up[acceptor].wake(self.now)
         self.turn(acceptor, crash=crash)
 
@@ -142,7 +140,7 @@ def test_all_nodes_of_a_healthy_network_bootstrap_one_cluster_after_quiet() -> N
     clusters = {encode(cluster) for cluster in sim.bootstrapped.values()}
     assert len(sim.bootstrapped) == 5
     assert len(clusters) == 1
-    assert sim.bootstrapped[FIVE[0]].voters == tuple(node(acceptor) for acceptor in FIVE)
+    assert sim.bootstrapped[FIVE[0]].voters == FIVE
     assert sim.now == 100.0 + SETTINGS.quiet
 
 
@@ -200,7 +198,7 @@ def test_a_node_that_discovers_a_cluster_does_not_bootstrap() -> None:
 
 def test_the_voters_are_known_if_gossip_reports_the_accepted_cluster() -> None:
     cluster = InitialCluster(b"x" * 16, 1, (NodeId("a"),), 7)
-    state = BootstrapState(FIVE[:3], PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
+    state = BootstrapState(THREE_SEEDS, PaxosBallot(1, FIVE[0]), PaxosBallot(1, FIVE[0]), cluster)
     core = bootstrap_of_three(FIVE[1], state)
 
     core.cluster_discovered(InitialCluster(cluster.id, 1), 0.0)
@@ -208,11 +206,10 @@ def test_the_voters_are_known_if_gossip_reports_the_accepted_cluster() -> None:
     assert core.take().bootstrapped == cluster
 
 
-def bootstrap_of_three(acceptor: Address | None, state: BootstrapState | None = None) -> Bootstrap:
+def bootstrap_of_three(me: NodeId, state: BootstrapState | None = None) -> Bootstrap:
     return Bootstrap(
-        NodeId("me"),
-        acceptor,
-        FIVE[:3],
+        me,
+        THREE_SEEDS,
         state,
         settings=SETTINGS,
         random=random.Random(1),
@@ -246,34 +243,34 @@ def test_a_promise_is_persisted_with_its_message() -> None:
     sim = Simulation(3)
     core = sim.up[sim.acceptors[1]]
 
-    core.receive(BootstrapPrepare(PaxosBallot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(3, FIVE[0]), THREE_SEEDS), sim.acceptors[0], sim.now)
     effects = core.take()
 
     assert effects.persist is not None
-    assert effects.persist.promised == PaxosBallot(3, 0)
+    assert effects.persist.promised == PaxosBallot(3, FIVE[0])
     assert [type(message) for _, message in effects.messages] == [BootstrapPromise]
 
 
 def test_a_lower_ballot_is_rejected_with_the_promised_ballot() -> None:
     sim = Simulation(3)
     core = sim.up[sim.acceptors[1]]
-    core.receive(BootstrapPrepare(PaxosBallot(3, 0), sim.acceptors), sim.acceptors[0], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(3, FIVE[0]), THREE_SEEDS), sim.acceptors[0], sim.now)
     core.take()
 
-    core.receive(BootstrapPrepare(PaxosBallot(2, 2), sim.acceptors), sim.acceptors[2], sim.now)
+    core.receive(BootstrapPrepare(PaxosBallot(2, FIVE[2]), THREE_SEEDS), sim.acceptors[2], sim.now)
 
     ((to, response),) = core.take().messages
     assert to == sim.acceptors[2]
     assert isinstance(response, BootstrapReject)
-    assert response.promised == PaxosBallot(3, 0)
+    assert response.promised == PaxosBallot(3, FIVE[0])
 
 
 def test_acceptors_with_different_lists_ignore_each_other() -> None:
     core = bootstrap_of_three(FIVE[0])
 
-    core.receive(BootstrapPrepare(PaxosBallot(1, 1), FIVE), FIVE[1], 0.0)
+    core.receive(BootstrapPrepare(PaxosBallot(1, FIVE[1]), FIVE_SEEDS), FIVE[1], 0.0)
     core.receive(
-        BootstrapAccept(PaxosBallot(1, 1), 99, single_node_cluster(NodeId("a"), bytes(16))),
+        BootstrapAccept(PaxosBallot(1, FIVE[1]), 99, single_node_cluster(NodeId("a"), bytes(16))),
         FIVE[1],
         0.0,
     )
@@ -281,24 +278,25 @@ def test_acceptors_with_different_lists_ignore_each_other() -> None:
     effects = core.take()
     assert effects.messages == []
     assert effects.persist is None
-    assert effects.diagnostics == [AcceptorsDiffer(FIVE[1], FIVE, FIVE[:3])]
+    assert effects.diagnostics == [AcceptorsDiffer(FIVE[1], FIVE_SEEDS, THREE_SEEDS)]
 
 
 def test_an_acceptor_that_accepted_under_another_list_does_not_propose() -> None:
     cluster = single_node_cluster(NodeId("a"), bytes(16))
 
     core = bootstrap_of_three(
-        FIVE[0], BootstrapState(FIVE, PaxosBallot(1, 0), PaxosBallot(1, 0), cluster)
+        FIVE[0],
+        BootstrapState(FIVE_SEEDS, PaxosBallot(1, FIVE[0]), PaxosBallot(1, FIVE[0]), cluster),
     )
-    core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
+    core.update_reachable(AcceptorSet(FIVE[:3], 2), [], 0.0)
 
     assert core.deadline == inf
-    assert core.take().diagnostics == [AcceptorsChanged(FIVE, FIVE[:3])]
+    assert core.take().diagnostics == [AcceptorsChanged(FIVE_SEEDS, THREE_SEEDS)]
 
 
 def test_a_node_that_is_not_an_acceptor_waits_for_the_result() -> None:
-    core = bootstrap_of_three(None)
-    core.update_reachable({acceptor: node(acceptor) for acceptor in FIVE[:3]}, [], 0.0)
+    core = bootstrap_of_three(FIVE[4])
+    core.update_reachable(AcceptorSet(FIVE[:3], 2), [], 0.0)
     assert core.deadline == inf
     cluster = single_node_cluster(NodeId("a"), bytes(16))
 
@@ -313,7 +311,7 @@ def test_a_single_acceptor_bootstraps_alone() -> None:
 
     sim.settle(sim.now + SETTINGS.quiet)
 
-    assert sim.bootstrapped[FIVE[0]].voters == (node(FIVE[0]),)
+    assert sim.bootstrapped[FIVE[0]].voters == FIVE[:1]
 
 
 def test_the_number_of_voters_is_odd_and_at_most_the_number_of_nodes() -> None:
@@ -326,9 +324,9 @@ _invalid = [
     BootstrapChosen(InitialCluster(bytes(16), 1, ())),
     BootstrapChosen(InitialCluster(bytes(16), 1, (NodeId("b"), NodeId("a"), NodeId("c")))),
     BootstrapChosen(InitialCluster(bytes(16), 1, (NodeId("a"), NodeId("b")))),
-    BootstrapAccept(PaxosBallot(9, 2), 0, single_node_cluster(NodeId("a"), bytes(16))),
-    BootstrapPrepare(PaxosBallot(9, 99), FIVE[:3]),
-    BootstrapPrepare(PaxosBallot(9, 2), FIVE[:3]),
+    BootstrapAccept(PaxosBallot(9, FIVE[2]), 0, single_node_cluster(NodeId("a"), bytes(16))),
+    BootstrapPrepare(PaxosBallot(9, NodeId("stranger")), THREE_SEEDS),
+    BootstrapPrepare(PaxosBallot(9, FIVE[2]), THREE_SEEDS),
 ]
 
 
@@ -357,8 +355,8 @@ def test_malformed_messages_from_an_acceptor_do_not_prevent_a_bootstrap(seed: in
         sim.random,
         lambda: [core._highest.counter for core in sim.up.values()],
         {
-            "acceptor": lambda: 4,
-            "acceptors": lambda: FIVE,
+            "proposer": lambda: faulty,
+            "seeds": lambda: FIVE_SEEDS,
             "seed_digest": lambda: sim.up[FIVE[0]]._digest,
         },
     )

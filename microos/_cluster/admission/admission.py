@@ -31,7 +31,7 @@ import trio
 
 from microos._base.codec import encode
 from microos._base.limits import KEY_SIZE, KEYS_MAX
-from microos._base.types import Address, NodeId, is_untrusted, parse_address, registered_id
+from microos._base.types import Address, NodeId, is_untrusted, registered_id
 from microos._cluster.admission.credentials import (
     FILE,
     REJECTIONS,
@@ -52,7 +52,7 @@ from microos._cluster.admission.registry import (
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.seeds import is_literal
+from microos._cluster.membership.seeds import SeedResolver
 from microos._cluster.reencryption import Reencryption
 from microos._cluster.transport import NodeTransport
 from microos._net.handshake import (
@@ -113,6 +113,7 @@ class AdmissionController:
         access: Authorizer,
         transport: NodeTransport,
         directory: MemberDirectory,
+        seeds: SeedResolver,
         log: ReplicatedLog,
         reencryption: Reencryption,
     ) -> None:
@@ -124,6 +125,7 @@ class AdmissionController:
         self._access = access
         self._transport = transport
         self._directory = directory
+        self._seeds = seeds
         self._log = log
         self._reencryption = reencryption
         self._me = RegisteredMember(local.node_id, local.name, keys.own_key.public, local.address)
@@ -423,11 +425,11 @@ class AdmissionController:
 
     def _addresses(self) -> list[Address]:
         """Return the addresses of current and former members, and of the seeds."""
-        members, settings = self._directory, self._settings
+        members = self._directory
         known = [m.address for m in members.all() if not m.is_client] + [
             m.address for m in members.former
         ]
-        seeds = [parse_address(seed) for seed in settings.seeds if is_literal(seed)]
+        seeds = sorted(self._seeds.addresses())
         return [address for address in known + seeds if address != self._me.address]
 
     def _is_key_old(self) -> bool:

@@ -1,19 +1,19 @@
 """Drives the bootstrap core (`raft/bootstrap.py`), through which the seeds agree on one cluster.
 
 An acceptor persists its promise before it responds. The protocol's safety depends on this ordering
-and on a fixed list of acceptors.
+and on overlapping quorums (`raft/seed_census.py`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import trio
 
 from microos._base.codec import Decoder, encode
-from microos._base.types import Address, NodeId
+from microos._base.types import NodeId
 from microos._cluster.consensus.disk_retry import retry_while_full
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
@@ -24,14 +24,19 @@ from microos.raft.bootstrap import (
     Bootstrap,
     BootstrapMessage,
     BootstrapState,
+    SeedView,
     decode_bootstrap_message,
 )
 from microos.raft.entry import InitialCluster
+from microos.raft.seed_census import SeedCensus, SeedSurvey
 
 FILE = "founding"
 
 INBOX = 256
 """The inbox capacity. On overflow the oldest messages are dropped, and their senders retry."""
+
+SURVEY_INTERVAL = 0.5
+"""Seconds between surveys of the seeds, each of which is sent to the seed nodes."""
 
 _decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
 
@@ -50,28 +55,35 @@ class Bootstrapper:
         *,
         runtime: Runtime,
         core: Bootstrap,
-        seen: Callable[[], tuple[Mapping[Address, NodeId], Sequence[NodeId]]],
-        send: Callable[[NodeId, Channel, bytes], bool],
+        census: SeedCensus,
+        survey: Callable[[], SeedSurvey],
+        eligible: Callable[[Sequence[NodeId]], Sequence[NodeId]],
+        send: Callable[[NodeId, Channel, bytes], object],
         on_diagnostic: Callable[[object], None],
     ) -> None:
         self._runtime = runtime
         self._clock = runtime.clock
         self._core = core
-        self._seen = seen
+        self.census = census
+        self._survey = survey
+        self._eligible = eligible
         self._send = send
         self._on_diagnostic = on_diagnostic
-        self._inbox: deque[tuple[BootstrapMessage, Address]] = deque(maxlen=INBOX)
+        self._inbox: deque[tuple[BootstrapMessage, NodeId]] = deque(maxlen=INBOX)
         self._drops = 0
         self._awake = trio.Event()
         self._found: InitialCluster | None = None
 
-    def receive(self, body: bytes, sender: Address) -> None:
+    def receive(self, body: bytes, sender: NodeId) -> None:
         """Process a frame from the bootstrap channel.
 
         Raises:
             RemoteProtocolError: If the frame violates the protocol.
         """
         message = decode_bootstrap_message(body)
+        if isinstance(message, SeedView):
+            self.census.receive(message, sender)
+            return
         self._drops += len(self._inbox) == INBOX
         self._inbox.append((message, sender))
         self._awake.set()
@@ -91,10 +103,16 @@ class Bootstrapper:
 
     async def run(self) -> InitialCluster:
         """Participate until this node belongs to a cluster, and return that cluster."""
+        census, share_at = self.census, self._clock.now()
         while True:
             now = self._clock.now()
-            acceptors, eligible = self._seen()
-            self._core.update_reachable(acceptors, eligible, now)
+            census.update(self._survey())
+            acceptors = census.acceptors
+            if now >= share_at:
+                share_at = now + SURVEY_INTERVAL
+                for node_id in acceptors.nodes:
+                    self._send(node_id, Channel.BOOTSTRAP, encode(census.view))
+            self._core.update_reachable(acceptors, self._eligible(acceptors.nodes), now)
             if self._found is not None:
                 self._core.cluster_discovered(self._found, now)
             while self._inbox:
@@ -106,9 +124,8 @@ class Bootstrapper:
                 state = encode(effects.persist)
                 write = partial(write_small, self._runtime.disk, FILE, state)
                 await retry_while_full(self._clock, write, self._on_diagnostic)
-            for address, response in effects.messages:
-                if address in acceptors:
-                    self._send(acceptors[address], Channel.BOOTSTRAP, encode(response))
+            for node_id, response in effects.messages:
+                self._send(node_id, Channel.BOOTSTRAP, encode(response))
             for diagnostic in effects.diagnostics:
                 self._on_diagnostic(diagnostic)
             if effects.bootstrapped is not None:
@@ -116,5 +133,5 @@ class Bootstrapper:
             if self._inbox:
                 continue
             self._awake = trio.Event()
-            with self._clock.timeout_at(self._core.deadline):
+            with self._clock.timeout_at(min(self._core.deadline, share_at)):
                 await self._awake.wait()

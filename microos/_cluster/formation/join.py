@@ -1,8 +1,8 @@
 """Finds the cluster that a new node belongs to, or bootstraps one with the other seeds.
 
     bootstrap=solo, no seeds, or this node is the only seed ─▶ create a single-node cluster
-    all seeds resolved ─▶ bootstrap a cluster with the other seeds (bootstrap.py)
-    until then, or if no seed may vote ─▶ wait for a member to announce its cluster
+    several seeds, or bootstrap_expect ─▶ bootstrap a cluster with the other seeds (bootstrap.py)
+    otherwise ─▶ wait for a member to announce its cluster
 
 Every member announces its cluster in a gossip user state. A node that receives such an announcement
 abandons any bootstrap in progress.
@@ -11,19 +11,18 @@ abandons any bootstrap in progress.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
-import trio
 
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
-from microos._base.types import Address, NodeId
+from microos._base.types import Address, NodeId, is_loopback
 from microos._cluster.diagnostics import DiskFull, DiskWritable
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.membership.seeds import SeedResolver
+from microos._cluster.membership.seeds import SeedResolver, is_literal
 from microos._cluster.transport import NodeTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
@@ -33,7 +32,8 @@ from microos.raft.entry import InitialCluster
 
 if TYPE_CHECKING:
     from microos._cluster.formation.bootstrap import Bootstrapper
-    from microos.raft.bootstrap import BootstrapState
+    from microos.raft.bootstrap import SeedList
+    from microos.raft.seed_census import SeedSurvey
 
 STATE_CLUSTER = 1
 """The gossip user state in which a member announces its `InitialCluster`, minus the voters."""
@@ -78,20 +78,52 @@ class ClusterFinder:
         self._address = local.address
         self._transport = transport
         self._members = members
-        self.seeds = SeedResolver(local.runtime, local.settings, members)
+        self.seeds = SeedResolver(local, members)
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """The running bootstrapper, or None if no bootstrap is in progress."""
-        self._differing: dict[Address, tuple[Address, ...]] = {}
+        self._differing: dict[Address, SeedList] = {}
         """Maps each seed whose seed list differs from ours to its list."""
 
     def problems(self) -> list[str]:
         """Return a description of each known configuration problem that blocks the bootstrap."""
-        return [
-            f"{sender} is configured with different seeds ({', '.join(map(str, acceptors))}); "
-            "configure the same seeds on all nodes"
-            for sender, acceptors in self._differing.items()
+        problems = [
+            f"{sender} is configured with different seeds ({seeds}); configure the same seeds on "
+            "all nodes"
+            for sender, seeds in self._differing.items()
         ]
+        if self.bootstrapper is not None and self.bootstrapper.census.problem:
+            problems.append(self.bootstrapper.census.problem)
+        return problems
+
+    def waiting(self, *, seeds_ok: bool) -> str:
+        """Describe what this node is waiting for before it can join or bootstrap a cluster.
+
+        Args:
+            seeds_ok: Whether all seeds look healthy, in which case the seed list itself may be
+                wrong.
+        """
+        settings, seeds = self._settings, ", ".join(self._settings.seeds)
+        if not seeds and settings.raft.observer:
+            return "waiting for the worker that owns the shared data directory"
+        if settings.bootstrap == "join" or self.seeds.needs_expected_count:
+            return f"waiting to join an existing cluster through the seeds {seeds}"
+        is_seed = self._address in self.seeds.addresses()
+        if self.bootstrapper is not None:
+            acceptors = self.bootstrapper.census.acceptors
+            is_seed |= self._node in acceptors.nodes
+            if settings.bootstrap_expect:
+                return (
+                    f"waiting for {acceptors.quorum} nodes with bootstrap_expect="
+                    f"{settings.bootstrap_expect} at the seeds {seeds}, which reach "
+                    f"{len(acceptors.nodes)} so far"
+                )
+        if seeds_ok and not is_seed:
+            return (
+                f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
+                "so check that all nodes use the same seed list"
+            )
+        return f"waiting for a majority of the seeds {seeds}"
 
     async def run(self, on_disk: Callable[[DiskFull | DiskWritable], None]) -> InitialCluster:
         """Find or bootstrap a cluster, and return it.
@@ -99,63 +131,48 @@ class ClusterFinder:
         Args:
             on_disk: Called when the disk fills up, and when it has free space again.
         """
-        from microos._cluster.formation.bootstrap import read_state
-        from microos.raft.bootstrap import AcceptorsDiffer, single_node_cluster
+        from microos._cluster.formation.bootstrap import Bootstrapper, read_state
+        from microos.raft.bootstrap import AcceptorsDiffer, Bootstrap, SeedList, single_node_cluster
+        from microos.raft.seed_census import SeedCensus
 
         def on_diagnostic(diagnostic: object) -> None:
             if isinstance(diagnostic, DiskFull | DiskWritable):
                 on_disk(diagnostic)
                 return
-            if isinstance(diagnostic, AcceptorsDiffer):
-                self._differing[diagnostic.sender] = diagnostic.theirs
+            if isinstance(diagnostic, AcceptorsDiffer) and (
+                sender := self._members.gossip.address_of(diagnostic.sender)
+            ):
+                self._differing[sender] = diagnostic.theirs
             self._runtime.observe("bootstrap", diagnostic)
 
         if self._settings.bootstrap == "solo" or not self._settings.seeds:
             return single_node_cluster(self._node, self._runtime.entropy(16))
-        found: list[InitialCluster] = []
-        if not self.seeds.resolved.is_set():
-            # All nodes must use the same acceptor list, so wait until every seed hostname has been
-            # resolved.
-            async with trio.open_nursery() as nursery:
-
-                async def listen() -> None:
-                    found.append(await self._bootstrap((), None, on_diagnostic))
-                    nursery.cancel_scope.cancel()
-
-                nursery.start_soon(listen)
-                await self.seeds.resolved.wait()
-                nursery.cancel_scope.cancel()
-        if found:
-            return found[0]
-        acceptors = self.seeds.acceptors()
-        if acceptors == (self._address,):
-            self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
-            return single_node_cluster(self._node, self._runtime.entropy(16))
-        return await self._bootstrap(acceptors, await read_state(self._runtime.disk), on_diagnostic)
-
-    async def _bootstrap(
-        self,
-        acceptors: tuple[Address, ...],
-        state: BootstrapState | None,
-        on_diagnostic: Callable[[object], None],
-    ) -> InitialCluster:
-        from microos._cluster.formation.bootstrap import Bootstrapper
-        from microos.raft.bootstrap import Bootstrap
-
+        entries, expected = self.seeds.entries, self._settings.bootstrap_expect
+        seeds = SeedList()
+        # A single seed may be a load balancer or a headless service, which would let every node
+        # find itself, so it only counts if it is this node's own address.
+        if self._settings.bootstrap == "seeds":
+            is_only_seed = len(entries) == 1 and self._address in self.seeds.addresses()
+            if is_only_seed and expected <= 1 and is_literal(entries[0]):
+                self._runtime.observe("bootstrap", BootstrappedAlone(self._address))
+                return single_node_cluster(self._node, self._runtime.entropy(16))
+            if len(entries) > 1 or expected:
+                seeds = SeedList(entries, expected)
         self.bootstrapper = Bootstrapper(
             runtime=self._runtime,
             core=Bootstrap(
                 self._node,
-                self._address if self._address in acceptors else None,
-                acceptors,
-                state,
+                seeds,
+                await read_state(self._runtime.disk),
                 settings=self._settings.raft,
                 random=self._runtime.random("founding"),
                 cluster_id=self._runtime.entropy(16),
                 now=self._runtime.clock.now(),
             ),
-            seen=lambda: self._seen(acceptors),
-            send=self._transport.links.send,
+            census=SeedCensus(seeds),
+            survey=self._survey,
+            eligible=self._eligible,
+            send=self._send,
             on_diagnostic=on_diagnostic,
         )
         self._transport.receivers[Channel.BOOTSTRAP] = self._receive
@@ -166,26 +183,52 @@ class ClusterFinder:
             self.bootstrapper = None
             del self._transport.receivers[Channel.BOOTSTRAP]
 
-    def _receive(self, body: bytes, sender: NodeId) -> None:
-        address = self._members.gossip.address_of(sender)
-        if self.bootstrapper is not None and address is not None:
-            self.bootstrapper.receive(body, address)
+    def _send(self, node_id: NodeId, channel: Channel, body: bytes) -> None:
+        if node_id != self._node:
+            self._transport.links.send(node_id, channel, body)
 
-    def _seen(
-        self, acceptors: Sequence[Address]
-    ) -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
-        """Return the live node at each acceptor's address, and the nodes that may become voters."""
+    def _receive(self, body: bytes, sender: NodeId) -> None:
+        if self.bootstrapper is not None and self._members.gossip.address_of(sender) is not None:
+            self.bootstrapper.receive(body, sender)
+
+    def _live(self) -> dict[NodeId, Address]:
+        """Return the address of each live node that may hold the Raft log."""
         group = self._members.adverts.group()
-        live = {
+        # If a node was replaced by a new one at its address, only one of them is really alive.
+        at = {
             m.address: m.node_id
             for m in self._members.all()
             if m.state == MemberState.ALIVE and m.node_id in group
         }
-        by_acceptor = {acceptor: live[acceptor] for acceptor in acceptors if acceptor in live}
-        durable = [node_id for node_id in live.values() if group[node_id].durable]
+        return {node_id: address for address, node_id in (at | {self._address: self._node}).items()}
+
+    def _survey(self) -> SeedSurvey:
+        """Match the seeds' addresses with the nodes that advertise them or responded at them."""
+        from microos.raft.seed_census import SeedSurvey
+
+        live, is_local = self._live(), is_loopback(str(self._address))
+        missing = self._members.gossip.core.seeds_missing()
+        node_at = {
+            address: attempt.node_id
+            for address, attempt in missing.items()
+            if attempt.node_id is not None and attempt.node_id in live
+            # Loopback leads to a different node on every host, so it nominates none.
+            if is_local or not is_loopback(str(address))
+        }
+        node_at |= {address: node_id for node_id, address in live.items()}
+        silent = {
+            address
+            for address, attempt in missing.items()
+            if attempt.outcome in ("timeout", "failed") and not is_loopback(str(address))
+        }
+        return SeedSurvey(self.seeds.found, node_at, live, silent)
+
+    def _eligible(self, acceptors: Sequence[NodeId]) -> Sequence[NodeId]:
+        """Return the nodes that may become voters."""
+        group, live = self._members.adverts.group(), self._live()
+        durable = [node_id for node_id in live if node_id in group and group[node_id].durable]
         # Only the acceptors learn the initial voter set, so at least one voter must be an acceptor.
-        has_durable_acceptor = any(node_id in durable for node_id in by_acceptor.values())
-        return by_acceptor, durable if has_durable_acceptor else list(live.values())
+        return durable if any(node_id in durable for node_id in acceptors) else list(live)
 
     def _members_changed(self) -> None:
         """End the bootstrap if a member already belongs to a cluster."""

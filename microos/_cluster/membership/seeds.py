@@ -1,81 +1,112 @@
-"""Resolves the configured seeds, diagnoses their problems, and derives the bootstrap acceptors.
+"""Resolves the configured seeds in the background, and diagnoses their problems.
 
 A seed has the form `HOST:PORT`, where the host may be a DNS name that doesn't resolve yet or that
-resolves to several addresses. Gossip attempts to join through every resolved address. As long as
-any of these addresses doesn't belong to a known member, the names are resolved again in case the
-seeds have moved. Bootstrap waits until all names have resolved, because every node must use the
-same list of acceptors.
+resolves to several addresses. Gossip attempts to join through every resolved address.
+
+Nothing ever waits for DNS. Literal seeds are usable immediately, and each name has its own task, so
+a slow name doesn't delay the others. Names are resolved again periodically in case the seeds have
+moved, and keep their last addresses while lookups fail.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from math import inf
 
+import msgspec
 import trio
 
-from microos._base.types import Address, is_loopback, parse_address
+from microos._base.types import Address, is_ip_address, is_loopback, parse_address
+from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
-from microos._cluster.runtime import Runtime
-from microos.gossip.reconnect import JoinOutcome
-from microos.settings import Settings
+from microos.gossip.members import MemberState
+from microos.gossip.reconnect import SEEDS_MAX, JoinOutcome, Seed
+
+SLOW_LOOKUP = 1.5
+"""Seconds after which a name's first lookup is reported like a failed one."""
+
+
+class SeedsUnresolved(msgspec.Struct, frozen=True):
+    """This node joined its cluster, although some of its seeds don't resolve."""
+
+    _logged_as = ("warning", "seeds_unresolved")
+
+    problem: str
 
 
 class SeedResolver:
     """Resolves a node's seeds, and passes their addresses to gossip."""
 
-    def __init__(self, runtime: Runtime, settings: Settings, members: MemberDirectory) -> None:
-        self._clock = runtime.clock
-        self._network = runtime.network
-        self._counters = runtime.counters
-        self._settings = settings
+    def __init__(self, local: LocalNode, members: MemberDirectory) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._settings = local.settings
         self._members = members
-        self._found: dict[str, tuple[Address, ...]] = {}
-        """The addresses of each seed that has been resolved."""
-        self.resolved = trio.Event()
-        """Set once all names are resolved."""
+        self.entries = tuple(sorted(set(map(_normalize, local.settings.seeds))))
+        """The seeds in a canonical spelling and order, which nodes can compare."""
+        self.found: dict[str, Sequence[Address]] = {}
+        """The addresses of each entry that has been resolved."""
+        self._failed: set[str] = set()
+        self._started_at = inf
 
-    async def resolve(self) -> None:
-        """Resolve all seeds, and join through any new addresses."""
-        for seed in self._settings.seeds:
-            before = self._found.get(seed, ())
-            if before and is_literal(seed):
-                continue
-            address = parse_address(seed)
-            try:
-                found = tuple(await self._network.resolve(address.host, address.port))
-            except OSError:
-                self._counters["seeds.unresolved"] += 1
-                continue
-            if self._members.is_departing:
-                return  # Joining now would announce this node as alive again.
-            self._found[seed] = found
-            known = self.addresses()
-            self._members.update_seeds(
-                [each for each in found if each not in before],
-                [each for each in before if each not in known],
-            )
-        if len(self._found) == len(self._settings.seeds):
-            self.resolved.set()
+    def start(self, nursery: trio.Nursery) -> None:
+        """Join through the literal seeds, and start resolving the names."""
+        self._started_at = self._clock.now()
+        for entry in dict.fromkeys(map(_normalize, self._settings.seeds)):
+            address = parse_address(entry)
+            if address.host == "localhost":  # RFC 6761, §6.3.
+                self._update(entry, [Address(ip, address.port) for ip in ("127.0.0.1", "::1")])
+            elif is_ip_address(entry):
+                self._update(entry, [address])
+            else:
+                nursery.start_soon(self._keep_resolving, entry)
 
-    async def keep_resolving(self) -> None:
-        """Repeat `resolve` while a name is unresolved or a seed is missing."""
+    async def _keep_resolving(self, entry: str) -> None:
+        runtime, address = self._local.runtime, parse_address(entry)
+        schedule, random = Seed(self._clock.now()), runtime.random(f"seeds/{entry}")
         while not self._members.is_departing:
-            interval = self._settings.gossip.reconnect_interval
-            await self._clock.sleep_until(self._clock.now() + interval)
-            if not self.resolved.is_set() or self._members.gossip.core.seeds_missing():
-                await self.resolve()
+            try:
+                found = await runtime.network.resolve(address.host, address.port)
+            except OSError:
+                runtime.counters["seeds.unresolved"] += 1
+                self._failed.add(entry)
+            else:
+                self._update(entry, found[:SEEDS_MAX])
+            now, delay = self._clock.now(), self._settings.gossip.reconnect_interval
+            alive = sum(member.state is MemberState.ALIVE for member in self._members.all())
+            if self._local.cluster_id and alive > 1:
+                schedule.reset(now)
+            else:
+                delay = schedule.next_delay(now, delay, random)
+            await self._clock.sleep_until(now + delay)
+
+    def _update(self, entry: str, found: Sequence[Address]) -> None:
+        before = self.addresses()
+        self.found[entry] = found
+        added = [address for address in found if address not in before]
+        self._members.update_seeds(added, sorted(before - self.addresses()))
 
     @property
-    def has_names(self) -> bool:
-        """Whether any seed is a DNS name, whose addresses may change."""
-        return not all(map(is_literal, self._settings.seeds))
+    def is_resolving(self) -> bool:
+        """Whether the first lookup of some name is still in progress."""
+        return any(each not in self.found and each not in self._failed for each in self.entries)
 
-    def acceptors(self) -> tuple[Address, ...]:
-        """Return the bootstrap acceptors' sorted addresses, or `()` if this node only joins."""
-        if self._settings.bootstrap != "seeds" or self._has_single_dns_seed():
-            return ()
-        return tuple(sorted(self.addresses()))
+    @property
+    def needs_expected_count(self) -> bool:
+        """Whether the only seed is a DNS name, which says nothing about the number of nodes."""
+        is_single_name = len(self.entries) == 1 and not is_literal(self.entries[0])
+        return is_single_name and not self._settings.bootstrap_expect
+
+    def resolution_problem(self) -> str:
+        """Describe the names that have never resolved, or return an empty string."""
+        if self.is_resolving and self._clock.now() < self._started_at + SLOW_LOOKUP:
+            return ""  # Wait for the other lookups, so that one message covers all names.
+        names = ", ".join(entry for entry in self.entries if entry not in self.found)
+        return names and (
+            f"seeds: cannot resolve {names}; check the spelling and this host's DNS, or use IP "
+            "addresses in `seeds` (--join, MICROOS_SEEDS)"
+        )
 
     def problems(self, me: Address, name: str, missing: Mapping[Address, JoinOutcome]) -> list[str]:
         """Return a description of each known problem with the seeds.
@@ -85,13 +116,19 @@ class SeedResolver:
             name: This node's name.
             missing: The outcome of the last join attempt for each seed without a live member.
         """
-        unresolved = [seed for seed in self._settings.seeds if seed not in self._found]
-        found = [f"{seed} does not resolve to an address" for seed in unresolved]
+        found = [problem] if (problem := self.resolution_problem()) else []
+        # It is normal for some addresses of a working name to fail, as in an unused address family.
+        spare = {
+            address
+            for addresses in self.found.values()
+            if any(each not in missing or missing[each].outcome == "ok" for each in addresses)
+            for address in addresses
+        }
         # Combine seeds that failed for the same reason into one message, and list rejections first.
         alike: dict[str, list[str]] = {}
         for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
             problem = self._problem(attempt, me, name)
-            if problem:
+            if problem and (attempt.is_rejection or address not in spare):
                 alike.setdefault(problem, []).append(str(address))
         return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
 
@@ -99,10 +136,10 @@ class SeedResolver:
         """Return the reasons why these seeds can't bootstrap a cluster."""
         if self._settings.bootstrap == "join" and self.addresses() == {me}:
             return [f"the only seed ({me}) is this node's own address; add another node as a seed"]
-        if self._settings.bootstrap == "seeds" and self._has_single_dns_seed():
+        if self._settings.bootstrap == "seeds" and self.needs_expected_count and self.found:
             return [
-                "cannot bootstrap a cluster when the only seed is a DNS name; set bootstrap=solo "
-                "on one node for its first start"
+                "cannot bootstrap a cluster when the only seed is a DNS name; set bootstrap_expect "
+                "to the number of nodes behind that name"
             ]
         return []
 
@@ -166,38 +203,17 @@ class SeedResolver:
             case outcome:
                 return f"the peer rejected this node ({outcome.removeprefix('rejected:')})"
 
-    def waiting(self, me: Address, *, seeds_ok: bool) -> str:
-        """Describe what this node is waiting for before it can join or bootstrap a cluster.
-
-        Args:
-            seeds_ok: Whether all seeds look healthy, in which case the seed list itself may be
-                wrong.
-        """
-        seeds = ", ".join(self._settings.seeds)
-        if not seeds and self._settings.raft.observer:
-            return "waiting for the worker that owns the shared data directory"
-        if self._settings.bootstrap == "join" or self._has_single_dns_seed():
-            return f"waiting to join an existing cluster through the seeds {seeds}"
-        if seeds_ok and me not in self.acceptors():
-            return (
-                f"waiting for the seeds {seeds} to bootstrap a cluster; this node is not a seed, "
-                "so check that all nodes use the same seed list"
-            )
-        return f"waiting for a majority of the seeds {seeds}"
-
     def addresses(self) -> set[Address]:
         """Return all addresses that the seeds have resolved to."""
-        return {each for found in self._found.values() for each in found}
-
-    def _has_single_dns_seed(self) -> bool:
-        """Return whether the only seed is a DNS name, which may resolve differently per node."""
-        return len(self._settings.seeds) == 1 and self.has_names
+        return {each for found in self.found.values() for each in found}
 
 
 def is_literal(seed: str) -> bool:
     """Return whether the host in `HOST:PORT` is an IP address or localhost, so needs no DNS."""
-    try:
-        ipaddress.ip_address(parse_address(seed).host)
-    except ValueError:
-        return is_loopback(seed)
-    return True
+    return is_ip_address(seed) or is_loopback(seed)
+
+
+def _normalize(seed: str) -> str:
+    address = parse_address(seed)
+    host = str(ipaddress.ip_address(address.host)) if is_ip_address(seed) else address.host.lower()
+    return str(Address(host, address.port))

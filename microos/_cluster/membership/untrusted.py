@@ -191,7 +191,6 @@ class UntrustedClient:
 
     async def _find_member(self) -> NodeId | None:
         """Dial all known members and seeds, and return the first member that accepts."""
-        await self._seeds.resolve()
         members = (m.address for _, m in self._table.values() if not m.is_client)
         machines = self._keys.members.values()
         registered = (m.address for m in machines if not (m.is_client or m.revoked))

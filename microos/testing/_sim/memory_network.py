@@ -25,7 +25,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Literal, Protocol
 
@@ -84,6 +84,8 @@ class MemoryNetwork:
         self.rules = rules
         self.names: dict[str, tuple[str, ...]] = {"localhost": ("127.0.0.1",)}
         """The host names that `resolve` can look up."""
+        self.resolvers: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {}
+        """Per-host replacements for `names`, which return a name's IP addresses or raise OSError."""
         self.forwards: dict[Address, Address] = {}
         """NAT port forwarding, from external to internal address."""
         self.rejected: set[tuple[str, str]] = set()
@@ -201,6 +203,8 @@ class MemoryHost:
 
     async def resolve(self, host: str, port: int) -> Sequence[Address]:
         await trio.lowlevel.checkpoint()
+        if resolver := self.hub.resolvers.get(self.name):
+            return tuple(Address(ip, port) for ip in await resolver(host))
         if host in self.hub.names:
             return tuple(Address(ip, port) for ip in self.hub.names[host])
         try:

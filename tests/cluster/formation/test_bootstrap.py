@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
 
 import pytest
 import trio
@@ -18,14 +17,29 @@ from microos._net.wire import Channel
 from microos._storage.files import read_small
 from microos._storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError
-from microos.raft.bootstrap import Bootstrap, BootstrapPrepare, BootstrapState, PaxosBallot
+from microos.raft.bootstrap import (
+    Bootstrap,
+    BootstrapPrepare,
+    BootstrapPromise,
+    BootstrapState,
+    PaxosBallot,
+    SeedList,
+    decode_bootstrap_message,
+)
 from microos.raft.entry import InitialCluster
+from microos.raft.seed_census import SeedCensus, SeedSurvey
 from microos.settings import Settings
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules
 
 ADDRESSES = tuple(Address("10.0.0.1", port) for port in (1, 2, 3))
 NODES = tuple(NodeId(letter * 32) for letter in "abc")
+SEEDS = SeedList(tuple(map(str, ADDRESSES)))
+SURVEY = SeedSurvey(
+    {str(address): [address] for address in ADDRESSES},
+    dict(zip(ADDRESSES, NODES, strict=True)),
+    dict(zip(NODES, ADDRESSES, strict=True)),
+)
 decode_state: Decoder[BootstrapState] = Decoder(BootstrapState)
 
 
@@ -50,29 +64,27 @@ class Acceptors:
             observe=lambda source, diagnostic: None,
         )
 
-        def seen() -> tuple[Mapping[Address, NodeId], Sequence[NodeId]]:
-            return dict(zip(ADDRESSES, NODES, strict=True)), NODES
-
         def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
             assert channel is Channel.BOOTSTRAP
             self.said += 1
             if self.chance.random() >= self.loss:
-                self.bootstrappers[NODES.index(node_id)].receive(body, ADDRESSES[number])
+                self.bootstrappers[NODES.index(node_id)].receive(body, NODES[number])
             return True
 
         return Bootstrapper(
             runtime=runtime,
             core=Bootstrap(
                 NODES[number],
-                ADDRESSES[number],
-                ADDRESSES,
+                SEEDS,
                 None,
                 settings=Settings.local().raft,
                 random=random.Random(f"{seed}/{number}"),
                 cluster_id=bytes([number + 1]) * 16,
                 now=clock.now(),
             ),
-            seen=seen,
+            census=SeedCensus(SEEDS),
+            survey=lambda: SURVEY,
+            eligible=lambda acceptors: NODES,
             send=send,
             on_diagnostic=lambda diagnostic: None,
         )
@@ -120,13 +132,14 @@ async def test_an_acceptor_responds_only_after_its_promise_is_on_disk(
             await trio.sleep_forever()
 
     def send(node_id: NodeId, channel: Channel, body: bytes) -> bool:
-        responses.append(body)
+        if isinstance(decode_bootstrap_message(body), BootstrapPromise):
+            responses.append(body)
         return True
 
     acceptors.disks[1]._memory_disk.before = before
     bootstrapper = acceptors.bootstrappers[1]
     bootstrapper._send = send
-    bootstrapper.receive(encode(BootstrapPrepare(PaxosBallot(1, 0), ADDRESSES)), ADDRESSES[0])
+    bootstrapper.receive(encode(BootstrapPrepare(PaxosBallot(1, NODES[0]), SEEDS)), NODES[0])
     with trio.move_on_after(0.5):
         await bootstrapper.run()
 
@@ -136,10 +149,10 @@ async def test_an_acceptor_responds_only_after_its_promise_is_on_disk(
 async def test_the_inbox_is_bounded_and_malformed_messages_are_rejected() -> None:
     bootstrapper = Acceptors().bootstrappers[0]
     with pytest.raises(RemoteProtocolError):
-        bootstrapper.receive(b"\xff", ADDRESSES[1])
+        bootstrapper.receive(b"\xff", NODES[1])
     for number in range(INBOX + 10):
         bootstrapper.receive(
-            encode(BootstrapPrepare(PaxosBallot(number, 1), ADDRESSES)), ADDRESSES[1]
+            encode(BootstrapPrepare(PaxosBallot(number, NODES[1]), SEEDS)), NODES[1]
         )
 
     (queue,) = bootstrapper.queues()

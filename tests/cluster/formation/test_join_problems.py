@@ -33,7 +33,7 @@ NEWCOMER = f"10.0.0.2:{PORT}"
         ),
         (None, {"seeds": (NOBODY,)}, f"{NOBODY}: connection refused"),
         (None, {"seeds": (SILENT,)}, f"{SILENT}: connection timed out"),
-        (None, {"seeds": (f"n9:{PORT}",)}, f"n9:{PORT} does not resolve to an address"),
+        (None, {"seeds": (f"n9:{PORT}",)}, f"seeds: cannot resolve n9:{PORT}; check the"),
         (None, {"seeds": (NEWCOMER,), "bootstrap": "join"}, f"the only seed ({NEWCOMER}) is this"),
         (None, {"cluster": "shop"}, f"{SEED}: the peer's cluster label does not match 'shop'"),
         (None, {"secret": KEY}, f"{SEED}: the peer is not configured with a cluster secret"),

@@ -1,0 +1,155 @@
+"""Decides which nodes may vote in a bootstrap, and how many of them make a quorum.
+
+Paxos (`bootstrap.py`) chooses one cluster as long as any two quorums have a node in common. Nodes
+can't agree on the seeds' addresses, because DNS responses may be partial, stale or different for
+each resolver. They do agree on their configuration, so the size of a quorum comes from the
+`SeedList` alone, and DNS only nominates the nodes that may fill it.
+
+A *seed node* is a node that some entry of the list reaches, according to any node's resolver. Nodes
+tell the seed nodes whom they reach (`SeedView`), which is how a host that resolves its own name to
+127.0.1.1 learns that it is a seed. Votes are counted by node ID, so a node has one vote however
+many entries and addresses lead to it, and its promises stay with it when names are swapped.
+
+    n entries            a quorum is more than n/2 seed nodes   safe with at most n seed nodes
+    bootstrap_expect=N   a quorum is at least N seed nodes      safe with fewer than 2N seed nodes
+
+In both cases, two quorums together are larger than the set of seed nodes, so they overlap no matter
+which name led to which node. If entries are seen to be duplicates, exactly n/2 nodes also suffice,
+provided that they include the nodes that advertise the list's IP addresses. Such a quorum overlaps
+every majority because of its size, and every other such quorum in those nodes.
+
+The bound on the number of seed nodes is the one assumption about DNS, and no protocol can do
+without it: two groups that resolve the same names to their own members, and never hear of each
+other, are indistinguishable from two separate deployments. Any evidence of more nodes is used:
+
+- Without `bootstrap_expect`, there is no quorum while a name reaches several nodes, while more than
+  n seed nodes are alive, or while at most half of the entries reach a node. A name nominates nobody
+  while it has a silent address beside a working one of the same family, which may be a second node.
+- With it, a quorum includes every live seed node that the proposer knows of, and more than half of
+  the nodes that its DNS responses list. Any number of nodes is therefore safe if their responses
+  are complete, even across a partition, or if any two proposers see a live node in common.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+
+from microos._base.types import Address, NodeId, is_ip_address, parse_address
+from microos.raft.bootstrap import AcceptorSet, SeedList, SeedView
+
+_REMEDY = "or set bootstrap_expect to the number of nodes"
+
+
+class SeedSurvey(msgspec.Struct, frozen=True):
+    """What one node currently knows about the seeds at first hand."""
+
+    addresses: Mapping[str, Sequence[Address]]
+    """The addresses of each entry that has been resolved."""
+    node_at: Mapping[Address, NodeId]
+    """The live node that each address leads to, if it is known."""
+    live: Mapping[NodeId, Address]
+    """The advertised address of every live node that may hold the Raft log, including this one."""
+    silent: Collection[Address] = ()
+    """The addresses on other hosts that neither accept nor refuse connections."""
+
+
+class SeedCensus:
+    """Combines this node's view of the seeds with those of its peers."""
+
+    def __init__(self, seeds: SeedList) -> None:
+        self._seeds = seeds
+        self._views: dict[NodeId, SeedView] = {}
+        self.view = SeedView(seeds, ())
+        """The seed nodes that this node reaches by itself."""
+        self.acceptors = AcceptorSet()
+        self.problem = ""
+        """Why the seed list can't bootstrap a cluster, or an empty string."""
+
+    def receive(self, view: SeedView, sender: NodeId) -> None:
+        """Replace a peer's view, which counts from the next `update` for as long as it is alive."""
+        if view.seeds == self._seeds and len(view.nodes) == len(view.seeds.entries):
+            self._views[sender] = view
+
+    def update(self, survey: SeedSurvey) -> None:
+        """Recompute `view`, `acceptors` and `problem`."""
+        entries, expected, live = self._seeds.entries, self._seeds.expected, survey.live
+        doubtful = [] if expected else [entry for entry in entries if _is_doubtful(entry, survey)]
+        own = {entry: () if entry in doubtful else _nodes_at(entry, survey) for entry in entries}
+        self.view = SeedView(self._seeds, tuple(own.values()))
+        self._views = {sender: view for sender, view in self._views.items() if sender in live}
+        views = [self.view, *self._views.values()]
+        reached = [
+            live.keys() & {node_id for view in views for node_id in view.nodes[position]}
+            for position in range(len(entries))
+        ]
+        nodes = tuple(sorted(set[NodeId]().union(*reached), key=live.__getitem__))
+        if expected:
+            quorum = max(expected, len(nodes), self._listed(survey) // 2 + 1)
+            self.acceptors = AcceptorSet(nodes, quorum)
+            return
+        quorum = majority = len(entries) // 2 + 1
+        filled = sum(map(bool, reached))
+        if 2 * len(nodes) == len(entries) and filled > len(nodes) and self._has_literals(live):
+            quorum = len(nodes)
+        self.problem = _ambiguity(own, len(nodes))
+        if self.problem or filled < majority:
+            quorum = max(quorum, len(nodes) + 1)
+        self.acceptors = AcceptorSet(nodes, quorum)
+        if len(nodes) < quorum and not self.problem:
+            self.problem = _shortfall(doubtful, is_filled=filled == len(entries))
+
+    def _has_literals(self, live: Mapping[NodeId, Address]) -> bool:
+        """Return whether some entries are IP addresses, and live nodes advertise all of them."""
+        literals = {parse_address(entry) for entry in self._seeds.entries if is_ip_address(entry)}
+        return bool(literals) and literals <= set(live.values())
+
+    def _listed(self, survey: SeedSurvey) -> int:
+        """Estimate how many nodes the seeds stand for, including those that don't respond.
+
+        A dual-stack node is listed once in each address family, so they are counted separately.
+        """
+        families: dict[bool, set[NodeId | Address]] = {False: set(), True: set()}
+        for addresses in survey.addresses.values():
+            for address in addresses:
+                families[_is_ipv6(address)].add(survey.node_at.get(address, address))
+        unresolved = sum(entry not in survey.addresses for entry in self._seeds.entries)
+        return max(map(len, families.values())) + unresolved
+
+
+def _nodes_at(entry: str, survey: SeedSurvey) -> tuple[NodeId, ...]:
+    addresses = survey.addresses.get(entry, ())
+    return tuple(sorted({survey.node_at[each] for each in addresses if each in survey.node_at}))
+
+
+def _is_doubtful(entry: str, survey: SeedSurvey) -> bool:
+    """Return whether a name reaches one node, but may stand for another one that is cut off."""
+    addresses = survey.addresses.get(entry, ())
+    working = {_is_ipv6(each) for each in addresses if each in survey.node_at}
+    silent = {_is_ipv6(each) for each in addresses if each in survey.silent}
+    return len(_nodes_at(entry, survey)) == 1 and bool(working & silent)
+
+
+def _is_ipv6(address: Address) -> bool:
+    return ":" in address.host
+
+
+def _ambiguity(reached: Mapping[str, Collection[NodeId]], count: int) -> str:
+    """Explain why there are more seed nodes than entries, or return an empty string."""
+    if shared := [entry for entry, nodes in reached.items() if len(nodes) > 1]:
+        return f"seeds: {shared[0]} reaches several nodes; give each node its own name, {_REMEDY}"
+    if count > len(reached):
+        return (
+            f"seeds: the {len(reached)} seeds reach {count} nodes, because the nodes resolve them "
+            f"differently; correct the DNS records, {_REMEDY}"
+        )
+    return ""
+
+
+def _shortfall(doubtful: Sequence[str], *, is_filled: bool) -> str:
+    """Explain why there are too few seed nodes, unless the others just haven't started yet."""
+    if doubtful:
+        return (
+            f"seeds: some addresses of {', '.join(doubtful)} don't respond, and may belong to "
+            "other nodes; remove them from DNS, or use IP addresses as seeds"
+        )
+    return f"seeds: several seeds reach the same node; list each node once, {_REMEDY}" * is_filled

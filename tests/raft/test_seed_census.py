@@ -1,0 +1,47 @@
+"""Any two quorums overlap, whatever each node believes about the seeds."""
+
+from __future__ import annotations
+
+import random
+from itertools import combinations
+
+import pytest
+
+from microos._base.types import Address, NodeId
+from microos.raft.bootstrap import SeedList
+from microos.raft.seed_census import SeedCensus, SeedSurvey
+
+
+@pytest.mark.seeds(3)
+def test_quorums_overlap_whatever_dns_and_peers_say(seed: int) -> None:
+    chance, found = random.Random(seed), 0
+    for _ in range(200):
+        expected = chance.choice([0, 0, 0, 1, 2, 3])
+        size = 1 if expected else chance.randint(2, 6)
+        # The greatest number of nodes for which safety is promised.
+        count = 2 * expected - 1 if expected else size
+        nodes = {NodeId(f"n{n}"): Address(f"10.0.0.{n}", 1) for n in range(count)}
+        literals = {str(each): [each] for each in nodes.values() if chance.random() < 0.3}
+        literals = {} if expected else literals
+        names = [f"name{n}:1" for n in range(size - len(literals))]
+        seeds = SeedList((*literals, *names), expected)
+        earlier: list[tuple[NodeId, SeedCensus]] = []
+        quorums: set[frozenset[NodeId]] = set()
+        for _ in range(12):
+            live = dict(chance.sample([*nodes.items()], chance.randint(1, count)))
+            addresses = literals | {
+                name: chance.sample([*live.values()], len(live) if expected else 1)
+                for name in names
+                if chance.random() < 0.8
+            }
+            census = SeedCensus(seeds)
+            for sender, other in chance.sample(earlier, min(len(earlier), chance.randrange(3))):
+                census.receive(other.view, sender)
+
+            census.update(SeedSurvey(addresses, {a: n for n, a in live.items()}, live))
+
+            earlier.append((chance.choice([*live]), census))
+            quorums |= {*map(frozenset, combinations(census.acceptors.nodes, census.acceptors.quorum))}
+        assert all(a & b for a, b in combinations(quorums, 2)), (seeds, quorums)
+        found += len(quorums)
+    assert found > 100
