@@ -14,6 +14,7 @@ TLS and verifies that the node holds the same secret.
 from __future__ import annotations
 
 import socket
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -37,7 +38,7 @@ from microos._admin.frames import (
 from microos._admin.registry import operations
 from microos._base import limits
 from microos._base.hashing import label_hash
-from microos._base.types import DEFAULT_NODE, parse_address
+from microos._base.types import DEFAULT_NODE, Address, parse_address
 from microos._net import wire
 from microos._net.local import NAME, sockets
 from microos._net.wire import Channel, FrameReader
@@ -305,12 +306,32 @@ def _connect(address: str, cluster: str, timeout: float, *, has_secret: bool) ->
         # short handshake timeout.
         import_module("microos._admin.tls_socket")
     try:
-        return socket.create_connection((parsed.host, parsed.port), timeout)
+        return _connect_remotely(parsed, timeout)
     except OSError as error:
         raise UnavailableError(
             f"cannot connect to a node at {address}: {error.strerror or error}; start a node with "
             "microos-node, or specify a different address with --node HOST:PORT"
         ) from error
+
+
+def _connect_remotely(address: Address, timeout: float) -> socket.socket:
+    """Like `socket.create_connection`, except that the timeout also applies to the DNS lookup."""
+    hosts: list[str] = []
+
+    def resolve() -> None:
+        with suppress(OSError, UnicodeError):
+            found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+            hosts.extend(str(sockaddr[0]) for *_, sockaddr in found)
+
+    lookup = threading.Thread(target=resolve, name="microos-dns", daemon=True)
+    lookup.start()
+    lookup.join(min(timeout, threading.TIMEOUT_MAX))
+    if not hosts:
+        raise OSError(f"cannot resolve {address.host!r}")
+    for host in hosts[:-1]:
+        with suppress(OSError):
+            return socket.create_connection((host, address.port), timeout)
+    return socket.create_connection((hosts[-1], address.port), timeout)
 
 
 def _connect_locally(path: Path, timeout: float) -> socket.socket:

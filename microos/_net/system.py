@@ -309,7 +309,8 @@ class SystemNetwork:
         # Passing a string would load the IDNA codec, even for an IP address.
         name = host.encode() if host.isascii() else host
         thread_name = f"microos-dns {host}"
-        while sum(thread.name == thread_name for thread in threading.enumerate()) >= LOOKUPS_MAX:
+        # Poll, because the threads may belong to other event loops, which may have ended.
+        while _count_threads(thread_name) >= LOOKUPS_MAX:  # noqa: ASYNC110
             await trio.sleep(EXHAUSTED_BACKOFF)
         try:
             # A lookup can't be interrupted, so cancellation abandons its daemon thread. It has its
@@ -346,6 +347,10 @@ def interface_addresses() -> list[str]:
                 request = fcntl.ioctl(probe, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
                 found.append(socket.inet_ntoa(request[20:24]))
     return found
+
+
+def _count_threads(name: str) -> int:
+    return sum(thread.name == name for thread in threading.enumerate())
 
 
 async def _connect(sock: socket.socket, to: Address) -> None:

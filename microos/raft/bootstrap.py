@@ -12,8 +12,8 @@ node's DNS responses are. A chosen value is therefore never lost.
       ◀───────────────────────── Accepted
       chosen by a quorum: broadcast Chosen(cluster)
 
-Unless it discovers an existing cluster, the acceptor with the lowest address makes a proposal once a
-quorum has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
+Unless it discovers an existing cluster, the acceptor with the lowest address makes a proposal once
+a quorum has been reachable for `quiet` seconds. Each subsequent acceptor waits an additional
 `RANK_DELAY`. These delays reduce the chance of dueling proposers, but aren't required for safety.
 An acceptor that has made a promise but never learns the result starts a new round with a higher
 ballot, so a proposer that crashes mid-round can't block the bootstrap.

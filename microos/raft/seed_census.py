@@ -89,7 +89,8 @@ class SeedCensus:
             return
         quorum = majority = len(entries) // 2 + 1
         filled = sum(map(bool, reached))
-        if 2 * len(nodes) == len(entries) and filled > len(nodes) and self._has_literals(live):
+        is_tie = 2 * len(nodes) == len(entries) and filled > len(nodes)
+        if is_tie and self._has_literals(live):
             quorum = len(nodes)
         self.problem = _ambiguity(own, len(nodes))
         if self.problem or filled < majority:

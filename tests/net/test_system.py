@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import errno
 import socket
+import threading
 
 import pytest
 import trio
+import trio.testing
 from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
-from microos._net.system import SystemListener, SystemNetwork
+from microos._net.system import LOOKUPS_MAX, SystemListener, SystemNetwork
 
 ANY = Address("127.0.0.1", 0)
 
@@ -106,6 +108,30 @@ async def test_connection_to_itself_is_refused(monkeypatch: pytest.MonkeyPatch) 
 async def test_dial_accepts_only_numeric_addresses(host: str) -> None:
     with pytest.raises(OSError, match="numeric"):
         await SystemNetwork().dial(Address(host, 80))
+
+
+async def test_hanging_lookups_are_abandoned_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    release, threads = threading.Event(), []
+
+    def hang(*args: object, **options: object) -> list[object]:
+        threads.append(threading.current_thread())
+        release.wait()
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", hang)
+    try:
+        for attempt in range(1, LOOKUPS_MAX + 3):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(SystemNetwork().resolve, "slow.test", 80)
+                await trio.testing.wait_all_tasks_blocked()
+                while len(threads) < min(attempt, LOOKUPS_MAX):
+                    await trio.lowlevel.checkpoint()
+                nursery.cancel_scope.cancel()
+
+        assert [thread.daemon for thread in threads] == [True] * LOOKUPS_MAX
+        assert trio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
+    finally:
+        release.set()
 
 
 async def test_resolving_an_unknown_name_raises_os_error() -> None:

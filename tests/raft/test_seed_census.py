@@ -41,7 +41,9 @@ def test_quorums_overlap_whatever_dns_and_peers_say(seed: int) -> None:
             census.update(SeedSurvey(addresses, {a: n for n, a in live.items()}, live))
 
             earlier.append((chance.choice([*live]), census))
-            quorums |= {*map(frozenset, combinations(census.acceptors.nodes, census.acceptors.quorum))}
+            quorums |= {
+                *map(frozenset, combinations(census.acceptors.nodes, census.acceptors.quorum))
+            }
         assert all(a & b for a, b in combinations(quorums, 2)), (seeds, quorums)
         found += len(quorums)
     assert found > 100

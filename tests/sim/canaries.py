@@ -867,6 +867,16 @@ CANARIES = (
         seeds=first(0, 10),
     ),
     Canary(
+        name="counts-seed-entries-instead-of-nodes",
+        breaks="Nodes that resolve several seeds to their own side of a partition form a cluster.",
+        module="microos.raft.seed_census",
+        text="if is_tie and self._has_literals(live):",
+        replacement="if filled >= majority:",
+        scenario="split_dns",
+        violates=("safety bootstrap.one_cluster",),
+        seeds=first(1, 40),
+    ),
+    Canary(
         name="avoids-an-instance-that-fails-one-caller",
         breaks="A caller with a broken network keeps all others from an instance.",
         module="microos.router._reports",

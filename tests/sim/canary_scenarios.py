@@ -27,6 +27,7 @@ from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSetti
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND
 from tests.acceptance import test_kv_operations, test_routes
+from tests.cluster.formation import test_seed_names
 from tests.discovery import test_self_preservation
 from tests.sim import swarm as swarms
 from tests.sim.cores import CoresSimulation
@@ -946,6 +947,12 @@ def evicted(number: int) -> Outcome:
     """Evict values that one of their replicas has missed."""
     test = test_kv_operations.test_an_evicted_value_is_not_replaced_by_an_older_one
     return _run_test(number, "kv.evicted", test)
+
+
+def split_dns(number: int) -> Outcome:
+    """Bootstrap across a partition while every node gets different DNS responses."""
+    test = test_seed_names.test_nodes_with_different_dns_responses_never_form_two_clusters
+    return _run_test(number, "bootstrap.one_cluster", lambda: test(number))
 
 
 def mass_failure(number: int) -> Outcome:

@@ -85,7 +85,7 @@ class MemoryNetwork:
         self.names: dict[str, tuple[str, ...]] = {"localhost": ("127.0.0.1",)}
         """The host names that `resolve` can look up."""
         self.resolvers: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {}
-        """Per-host replacements for `names`, which return a name's IP addresses or raise OSError."""
+        """Per-host replacements for `names`, which return IP addresses or raise OSError."""
         self.forwards: dict[Address, Address] = {}
         """NAT port forwarding, from external to internal address."""
         self.rejected: set[tuple[str, str]] = set()
