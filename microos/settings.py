@@ -44,7 +44,6 @@ from microos._base.fields import (
 )
 from microos._base.types import (
     DEFAULT_NODE,
-    Address,
     PortRange,
     is_loopback_host,
     is_remote_ip,
@@ -868,12 +867,8 @@ class Settings(Section, frozen=True, kw_only=True):
         settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
-    def _for_client(self, environment: Mapping[str, str], *, serves: bool = False) -> "Settings":
-        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set.
-
-        Args:
-            serves: Whether the client provides services, and therefore needs a predictable port.
-        """
+    def _for_client(self, environment: Mapping[str, str]) -> "Settings":
+        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set."""
         seeds = self._with_token().seeds
         if not seeds:
             seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
@@ -882,22 +877,7 @@ class Settings(Section, frozen=True, kw_only=True):
                     parse_address(seed)
             except ValueError as error:
                 raise SettingsError([f"MICROOS_NODE: {error}"]) from error
-        try:
-            settings, (bind, _) = self, self._port_ranges()
-        except ValueError:
-            raise SettingsError(list(_validate_bind(self))) from None
-        # A client that shares its settings with a daemon must not take the port while that is down.
-        if (first := str(Address(bind.host or "127.0.0.1", bind.first))) in seeds:
-            if serves and bind.first == bind.last:
-                raise SettingsError(
-                    [
-                        f"bind: {first} is the address of a seed, so this client can't serve calls "
-                        "there; set `bind` to another port, or to a range such as "
-                        f"{PortRange(bind.host, bind.first, min(bind.first + 9, 65535))}"
-                    ]
-                )
-            settings = self._without_first_port()
-        return settings.replace(
+        return self.replace(
             client=True, seeds=seeds, bootstrap="join", data_dir=None, ring={"participate": False}
         )
 

@@ -132,6 +132,29 @@ async def _find_host(
     return host
 
 
+def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
+    """Return a client's settings without the first port, if that is the address of a seed.
+
+    A client that shares its settings with a daemon would otherwise take the daemon's port whenever
+    the daemon is down.
+
+    Raises:
+        SettingsError: If the client needs a port and has no other.
+    """
+    own, advertise = settings._port_ranges()
+    first = str(Address(advertise.host or own.host, advertise.first))
+    if first not in settings._with_token().seeds:
+        return settings
+    if needs_port and own.first == own.last:
+        raise SettingsError(
+            [
+                f"bind: {first} is the address of a seed, so this client can't serve calls there; "
+                f"set `bind` to another port, or to a range such as {_example_range(own)}"
+            ]
+        )
+    return settings._without_first_port()
+
+
 async def bind(
     runtime: Runtime, settings: Settings, *, needs_port: bool
 ) -> tuple[StreamListener, UdpSocket, Address]:
@@ -185,9 +208,13 @@ def _describe_exhaustion(wanted: PortRange, settings: Settings) -> str:
             "needs a port for each process, including old workers that overlap with new ones "
             "during a restart"
         )
-    example = PortRange(wanted.host, wanted.first, min(wanted.first + 9, 65535))
+    example = _example_range(wanted)
     return (
         f"cannot listen on {wanted}: the port is in use; stop the process that is using the port, "
         f"or set `bind` to a different port, or to a range such as {example} if several processes "
         "share the setting"
     )
+
+
+def _example_range(single: PortRange) -> PortRange:
+    return replace(single, last=min(single.first + 9, 65535))

@@ -34,7 +34,7 @@ from microos._cluster.consensus.files import read_member_file
 from microos._cluster.diagnostics import NoLocalSocket
 from microos._cluster.kernel import Kernel
 from microos._cluster.local_node import open_local_node
-from microos._cluster.port import choose_host
+from microos._cluster.port import avoid_seed_port, choose_host
 from microos._cluster.runtime import Runtime, system
 from microos._net.network import StreamListener
 from microos._net.system import LocalListener
@@ -173,7 +173,7 @@ def opener(
                     "client that joined with a token; keep using that token even after it is spent"
                 ]
             )
-        chosen = chosen._for_client(os.environ, serves=bool(services))  # det: only without seeds
+        chosen = chosen._for_client(os.environ)  # det: only without seeds
     if chosen._is_networked and not was_networked:
         # The preset was chosen before the seeds were known.
         chosen = chosen._with_lan_preset()
@@ -237,6 +237,8 @@ async def _open_system(  # det: closed by its own `async with`
         runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
         known_peers = partial(_known_peers, runtime.disk, siblings)
         settings = await choose_host(settings, known_peers, runtime.observe)
+        if settings.client:
+            settings = avoid_seed_port(settings, needs_port=bool(services))
         if siblings is not None:
             from microos._cluster.workers.sharing import DirectorySharing
 

@@ -10,7 +10,6 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-import microos
 from microos._base.limits import NAME_LENGTH
 from microos._base.types import Address
 from microos._cluster import port
@@ -156,9 +155,9 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
         shared = Settings(
             bind=f"{machine.ip}:7946-7949",
             advertise="203.0.113.1:17946-17949",
-            seeds=(f"{machine.ip}:7946",),
+            seeds=("203.0.113.1:17946",),
         )
-        client = shared._for_client({}, serves=True)
+        client = port.avoid_seed_port(shared._for_client({}), needs_port=True)
 
         async def start(settings: Settings, service: str = "") -> LocalNode:
             own = replace(runtime, disk=MemoryDisk().attach())
@@ -188,6 +187,6 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
 def test_client_leaves_the_port_of_a_seed_alone() -> None:
     settings = Settings(bind="127.0.0.1:7946", seeds=("127.0.0.1:7946",))
 
-    assert settings._for_client({}).bind == "127.0.0.1:0"
+    assert port.avoid_seed_port(settings, needs_port=False).bind == "127.0.0.1:0"
     with pytest.raises(SettingsError, match=r"bind: 127.0.0.1:7946 is the address of a seed"):
-        microos.open(microos.Service("stock"), settings=settings, client=True)
+        port.avoid_seed_port(settings, needs_port=True)

@@ -195,8 +195,8 @@ class SeedResolver:
             case "rejected:loopback":
                 return (
                     "only one of the two nodes advertises a loopback address, which other machines "
-                    f"can't reach (this node advertises {me}); set `bind` and `advertise` to "
-                    "network addresses on both, or on neither"
+                    f"can't reach (this node advertises {me}); list the seeds by their network "
+                    "addresses, and don't use a loopback address in `bind` or `advertise`"
                 )
             case "rejected:foreign":
                 return "the peer is not a microos node"
