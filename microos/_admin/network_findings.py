@@ -121,7 +121,7 @@ def _translated_sources(
     """
     harmless = {sources.get(prober) for prober, path in paths.items() if path.tcp.outcome == "ok"}
     hosts = {host for host in sources.values() if host not in harmless}
-    return sorted(host for host in hosts if is_translated(address.host, host))
+    return [host for host in sorted(hosts) if is_translated(address.host, host)]
 
 
 def _cause(path: PathResult, is_behind_nat: bool) -> str:

@@ -247,4 +247,4 @@ class ReachabilityProber:
         failures = [(now - time, (host, what)) for time, host, what in self._links.unauthenticated]
         counts = Counter(key for age, key in failures if age < 2 * ATTEMPTS_MIN * interval)
         ongoing = {key for age, key in failures if age < 2 * interval}
-        return tuple(sorted(key for key in ongoing if counts[key] >= ATTEMPTS_MIN))
+        return tuple(key for key in sorted(ongoing) if counts[key] >= ATTEMPTS_MIN)
