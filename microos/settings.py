@@ -18,9 +18,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_origin
+from typing import Annotated, Any, ClassVar, Literal, get_origin
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from msgspec.structs import asdict, force_setattr
 
 from microos._base import limits
@@ -179,7 +179,9 @@ class GossipSettings(Section, frozen=True, kw_only=True):
     """Seconds between full membership exchanges (anti-entropy), which repair lost updates."""
 
     exchange_timeout: _Seconds = 5.0
-    """Seconds to wait for a response over TCP, such as a member table."""
+    """Seconds to wait for a response over TCP, such as a member table. Must be at least
+    `probe_timeout_max`.
+    """
 
     reconnect_interval: _Seconds = 5.0
     """Seconds between attempts to reach a dead member or an unresponsive seed."""
@@ -206,7 +208,8 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     election_timeout_max: _Seconds = 1.0
     """The upper bound of the election timeout in seconds, referred to as E in other settings. Each
     timeout is drawn from [E/2, E); for comparison, etcd uses 1 to 2 seconds. The timeout is
-    extended up to eightfold on disks where fsync takes longer than E/8.
+    extended up to eightfold on disks where fsync takes longer than E/8. The shortest lock TTL and
+    the time to detect a dropped connection follow from E, which must be at least 0.1 seconds.
     """
 
     heartbeat_interval: _Seconds = 0.125
@@ -1371,11 +1374,84 @@ def _parse_token(text: str) -> Any:
     return parse_token(text)
 
 
+# Timeouts that depend on each other.
+
+
+class DerivedTimeouts(Struct, frozen=True):
+    """The internal timeouts that follow from the election timeout E, in seconds.
+
+    `_validate_timing` checks them, together with every relation between the settings themselves.
+    """
+
+    election: float = RaftSettings().election_timeout_max
+
+    clock_drift_max: ClassVar[float] = 0.10
+    """The largest relative difference in clock rate under which leases are safe."""
+
+    @property
+    def distance(self) -> float:
+        """The factor by which dials and handshakes may take longer than on a local network."""
+        return max(1.0, self.election / 2)
+
+    @property
+    def urgent_probe(self) -> float:
+        """How long a link may be silent before it is redialed, if a lease or Raft depends on it."""
+        return max(0.05, self.election / 8)
+
+    @property
+    def routine_probe(self) -> float:
+        """How long any other probe may go unacknowledged before its connection is redialed."""
+        return max(0.5, 2 * self.urgent_probe)
+
+    @property
+    def ttl_min(self) -> float:
+        """The shortest session TTL, which lets a session survive an election."""
+        return 2 * self.election
+
+    @property
+    def presence_ttl(self) -> float:
+        """The time after which a silent untrusted client is declared dead."""
+        return max(6.0, self.ttl_min)
+
+    @property
+    def renewal_retry(self) -> float:
+        """The time before an unacknowledged renewal is retried."""
+        return self.election / 4
+
+    def renewal_interval(self, ttl: float) -> float:
+        """Return the time between renewals of a session.
+
+        The interval leaves enough of the TTL to recover from a lost message or to complete an
+        election, including its fsyncs. A session whose TTL spans many election timeouts is renewed
+        three times per TTL.
+        """
+        spare = ttl - 1.5 * self.election
+        return max(self.renewal_retry, min(spare / 2, ttl / 3))
+
+    def lease(self, ttl: float) -> float:
+        """Return how long after sending a renewal its owner may rely on a session.
+
+        The session ends slightly earlier still, to give critical sections time to exit.
+        """
+        return ttl * (1.0 - self.clock_drift_max) - 0.05
+
+    def survives_dropped_connection(self, ttl: float) -> bool:
+        """Return whether a lease outlasts the replacement of the link that carries its renewals.
+
+        The next renewal reveals the drop. After the probe has timed out, the replacement takes up
+        to one retry interval, and the renewal may then need another.
+        """
+        recovery = self.urgent_probe + 2 * self.renewal_retry
+        return self.renewal_interval(ttl) + recovery < self.lease(ttl)
+
+
 def _validate_timing(settings: Settings) -> Iterator[str]:
     gossip, raft, sync = settings.gossip, settings.raft, settings.sync
     ring, kv = settings.ring, settings.kv
     election = raft.election_timeout_max
+    derived = DerivedTimeouts(election)
     e = f"raft.election_timeout_max = {election:g} s"
+    ttls = (derived.ttl_min, derived.presence_ttl, sync.ttl, sync.command_ttl)
     relations = (
         (
             "gossip.probe_timeout_max",
@@ -1397,8 +1473,19 @@ def _validate_timing(settings: Settings) -> Iterator[str]:
         ("raft.heartbeat_interval", raft.heartbeat_interval <= election / 8, f"at most {e} / 8"),
         ("raft.voters", raft.voters in (0, 1, 3, 5), "0, 1, 3 or 5"),
         ("raft.dead_after", raft.dead_after >= 10 * election, f"at least 10 times {e}"),
-        ("sync.ttl", sync.ttl >= 2 * election, f"at least twice {e}"),
-        ("sync.command_ttl", sync.command_ttl >= 2 * election, f"at least twice {e}"),
+        ("sync.ttl", sync.ttl >= derived.ttl_min, f"at least twice {e}"),
+        ("sync.command_ttl", sync.command_ttl >= derived.ttl_min, f"at least twice {e}"),
+        (
+            "raft.election_timeout_max",
+            all(derived.survives_dropped_connection(max(ttl, derived.ttl_min)) for ttl in ttls),
+            "at least 0.1 s, so that a lock with the shortest sync.ttl outlasts the replacement of "
+            "a dropped connection",
+        ),
+        (
+            "gossip.exchange_timeout",
+            gossip.exchange_timeout >= gossip.probe_timeout_max,
+            f"at least gossip.probe_timeout_max = {gossip.probe_timeout_max:g} s",
+        ),
         (
             "ring.batch_window",
             ring.batch_window <= ring.batch_window_max,

@@ -210,6 +210,11 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"trace": {"sample": 1.5}}, "trace.sample (argument): expected a num"),
         ({"sync": {"ttl": 0.1}}, "sync.ttl: expected at least twice"),
         ({"sync": {"command_ttl": 0.1}}, "sync.command_ttl: expected at least twice"),
+        (
+            {"raft": {"election_timeout_max": 0.08, "heartbeat_interval": 0.01}},
+            "raft.election_timeout_max: expected at least 0.1 s, so that a lock",
+        ),
+        ({"gossip": {"exchange_timeout": 0.1}}, "gossip.exchange_timeout: expected at least"),
         ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number >= 0"),
         ({"gossip": {"probe_timeout_max": 0.5}}, "gossip.probe_timeout_max: expected below"),
         ({"gossip": {"probe_timeout_min": 0.3}}, "gossip.probe_timeout_min: expected at most"),

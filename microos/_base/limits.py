@@ -74,6 +74,16 @@ LINK_OUTBOX_FRAMES = 4096
 LINK_OUTBOX_BYTES = 8 * MIB
 """Frames that overflow a link's outbox are dropped and reported; Raft and gossip both recover."""
 
+REPLAY_BYTES = 32 * MIB
+"""The unacknowledged output that a connection keeps, so that it can be resumed if it is dropped.
+
+This is well above what socket buffers hold. A connection that has discarded output is closed
+instead of resumed.
+"""
+
+REPLACED_STREAMS_MAX = 4
+"""How many replaced sockets of one connection stay open while its peer hasn't switched yet."""
+
 LINK_BULK_BYTES = 4 * MIB
 """The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps usage far below this."""
 

@@ -49,6 +49,7 @@ from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, OBSERVER, LocalMember
+from microos.settings import DerivedTimeouts
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
@@ -119,6 +120,7 @@ class NodeTransport:
             admit=self._admit,
             tls_factory=self._create_tls(),
             is_registered=None if self._registered is None else self._registered.is_registered,
+            timeouts=DerivedTimeouts(local.settings.raft.election_timeout_max),
         )
 
     def _create_tls(self) -> TlsSessionFactory | None:

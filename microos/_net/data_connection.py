@@ -9,7 +9,8 @@
 
 The nodes' threads dial, accept and authenticate a data connection exactly like a link, and then
 hand it over. Calls only flow from the dialer to the acceptor. A data connection is never required,
-because calls use the link whenever there is none.
+because calls use the link whenever there is none. If it is silently dropped, it is resumed like a
+link (`resumption.py`).
 
 Invariant: a data connection is only opened while its two processes have a link, and is closed with
 that link. Failure detection and revocation therefore apply to data connections too.
@@ -17,37 +18,43 @@ that link. Failure detection and revocation therefore apply to data connections 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol, cast
 
-import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock, next_second
-from microos._base.codec import encode
+from microos._base.clock import next_second
 from microos._base.scheduler import Scheduler, TrioScheduler
-from microos._base.types import Address, BootId, NodeId
+from microos._base.types import NodeId
 from microos._net import wire
 from microos._net.handshake import (
     Bye,
     DataAccepted,
     HandshakeConnection,
     Hello,
+    LinkAck,
+    LinkProbe,
     UseData,
-    exchange_hellos,
+    decode_link_message,
     link_frame,
 )
 from microos._net.link import LINGER
-from microos._net.network import Network
-from microos._net.tls_stream import TlsSessionFactory
+from microos._net.network import ByteStream
+from microos._net.resumption import (
+    CONNECTION_ERRORS,
+    IDLE_BEFORE_PROBE,
+    ConnectionWatchdog,
+    ReplayBuffer,
+    Watchdogs,
+    dial_beside_link,
+)
 from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
-from microos.rpc.messages import ClockRequest
 
 DIAL_TIMEOUT = 5.0
 """Seconds allowed for a dial. No call waits for it."""
@@ -56,19 +63,16 @@ LOOP_ENDPOINTS_MAX = 200
 """How many endpoints are listed in `DataAccepted`, which must fit in one frame."""
 
 CHECK_INTERVAL = 5.0
-"""Seconds between checks for stalled, unresponsive and idle connections."""
+"""Seconds between checks for unused connections, and between the dialer's probes of an idle one.
+
+The probes also keep NAT mappings and proxies alive.
+"""
 
 FINAL_READS_MAX = 256
 """Enough reads to empty a socket's buffer, but not to follow a peer that keeps sending."""
 
-PINGS_MAX = 2
-"""The number of unanswered pings after which new calls avoid a connection.
-
-A middlebox may be blackholing it. Its calls aren't failed, because the peer may just be busy.
-"""
-
-PING = wire.pack_frame(Channel.RPC, encode(ClockRequest(0)))
-"""Any `RpcConnection` responds to this. Pings also keep NAT mappings and proxies alive."""
+CONTROL_FRAMES_MAX = 16
+"""Maximum probes and acks behind a backlog. Bounds memory use if a peer probes but never reads."""
 
 IDLE_AFTER = 180.0
 """Seconds after which an unused connection is closed."""
@@ -91,6 +95,7 @@ class DataConnection:
 
     Args:
         hello: The peer's `Hello`.
+        id: The connection ID from `UseData`.
         on_closed: Called in the node's thread once the connection is closed.
     """
 
@@ -99,11 +104,14 @@ class DataConnection:
         connection: HandshakeConnection,
         hello: Hello,
         scheduler: Scheduler,
+        watchdogs: Watchdogs,
         *,
+        id: int,
         inbound: bool,
         on_closed: Callable[[DataConnection], object],
     ) -> None:
         self.node_id, self.boot, self.service = hello.node_id, hello.boot, hello.service
+        self.address = hello.address
         self.stream = connection.stream
         self.scheduler = scheduler
         self.inbound = inbound
@@ -114,6 +122,11 @@ class DataConnection:
         self.reads = 0
         self.is_used = False
         """Whether a frame has been sent since the node's thread last reset this flag."""
+        self.replay = ReplayBuffer(id, connection.unread, watchdogs.links.clock.now())
+        # The acceptor normally never probes, because the dialer may be a thread that only reads
+        # while it makes a call or sends its own probe.
+        idle_after = IDLE_BEFORE_PROBE if inbound else CHECK_INTERVAL
+        self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
         self.transport: StreamTransport | None = None
         self.on_frames: Callable[[list[bytes]], None] = do_nothing
         """Raising `RemoteProtocolError` from this callback closes the connection."""
@@ -122,6 +135,8 @@ class DataConnection:
         self.on_lost: Callable[[], None] = do_nothing
         self._reader = connection.reader
         self._on_closed = on_closed
+        self._queued_controls = 0
+        self._backlog_max = limits.LINK_BULK_BYTES
 
     def start(self) -> None:
         """Start reading."""
@@ -139,30 +154,66 @@ class DataConnection:
     def send(self, bodies: Sequence[bytes]) -> None:
         transport = self.transport
         if transport is not None:
-            self.is_used = True
-            transport.write(b"".join(wire.pack_frames(_RPC, bodies)))
-            if transport.is_backlogged and transport.backlog > limits.LINK_BULK_BYTES:
+            self.is_used, self.watchdog.has_written = True, not self.inbound
+            data = b"".join(wire.pack_frames(_RPC, bodies))
+            self.replay.record(data)
+            transport.write(data)
+            if transport.is_backlogged and transport.backlog > self._backlog_max:
                 self.close()  # Only a peer that ignores flow control can cause such a backlog.
 
-    def ping(self) -> None:
-        if self.transport is not None and not self.transport.is_backlogged:
-            self.transport.write(PING)
+    def _send_control(self, kind: type[LinkProbe | LinkAck]) -> None:
+        if self.transport is None:
+            return
+        self._queued_controls = self._queued_controls + 1 if self.transport.is_backlogged else 0
+        if self._queued_controls <= CONTROL_FRAMES_MAX:
+            data = link_frame(kind(self.replay.report()))
+            self.replay.record(data)
+            self.transport.write(data)
 
     def data_received(self, data: bytes) -> None:
         if self.is_closed:
             self.close()
             return
         self.reads += 1
+        replay = self.replay
+        replay.received_at = self.scheduler.now()
         try:
+            if replay.is_switching:
+                data = replay.skip_replayed(data)
+            replay.received += len(data)
             bodies = []
             for channel, body in self._reader.feed(data):
-                if channel is not _RPC:
-                    raise RemoteProtocolError("a data connection only carries the RPC channel")
-                bodies.append(body)
+                if channel is _RPC:
+                    bodies.append(body)
+                else:
+                    self._receive_control(channel, body)
+            if replay.received >= replay.ack_due:
+                self._send_control(LinkAck)
             if bodies:
                 self.on_frames(bodies)
         except RemoteProtocolError:
             self.close()
+
+    def _receive_control(self, channel: Channel, body: bytes) -> None:
+        message = decode_link_message(body) if channel is Channel.LINK else None
+        if not isinstance(message, LinkProbe | LinkAck):
+            raise RemoteProtocolError("a data connection only carries the RPC channel")
+        self.replay.acknowledge(message.received)
+        if isinstance(message, LinkProbe):
+            self._send_control(LinkAck)
+
+    def _switch(self, stream: ByteStream, peer_received: int) -> None:
+        if self.transport is None or self.is_closed:
+            stream.abort()
+            return
+        self.transport.detach()
+        data = self.replay.switch(self.stream, peer_received)
+        self.stream, self._backlog_max = stream, limits.LINK_BULK_BYTES + len(data)
+        self.start()
+        if (transport := self.transport) is not None:
+            transport.write(data)
+            transport.poll()  # The handshake may have left input in the TLS session.
+            self.drained()
 
     def finish(self) -> None:
         """Deliver the responses that have already arrived, and close the connection."""
@@ -177,53 +228,54 @@ class DataConnection:
         transport, self.transport = self.transport, None
         on_lost, self.on_lost = self.on_lost, do_nothing
         (transport or self.stream).close()
+        self.replay.close()
         self.scheduler.call_in_node(partial(self._on_closed, self))
         on_lost()
 
     connection_lost = close
 
+    # The `ResumableConnection` interface, which the node's thread uses.
+
+    def send_probe(self) -> None:
+        self.scheduler.call_threadsafe(partial(self._send_control, LinkProbe))
+
+    def switch(self, stream: ByteStream, peer_received: int) -> None:
+        self.scheduler.call_threadsafe(partial(self._switch, stream, peer_received))
+
+    async def catch_up(self) -> None:
+        done = trio.Event()
+        self.scheduler.call_threadsafe(partial(self.scheduler.call_in_node, done.set))
+        await done.wait()
+
+    def avoid(self) -> None:
+        if not self.inbound:  # Only the dialer can retire it without failing a call.
+            self.is_retired = True
+            self.scheduler.call_threadsafe(lambda: self.drained())
+
+    def abort(self) -> None:
+        self.is_retired = True
+        if self.inbound:
+            self.is_closed = True
+        self.watchdog.stop()
+        self.scheduler.call_threadsafe(self.finish)
+
 
 _RPC = Channel.RPC  # Looking up an enum member costs as much as the rest of the loop.
-
-
-class ConnectionActivity(msgspec.Struct):
-    """What the node's thread saw when it last checked a connection."""
-
-    used_at: float
-    reads: int = 0
-    pings: int = 0
-    """The number of pings since `reads` last changed."""
-
-
-class LinkTable(Protocol):
-    """The part of `LinkManager` that data connections share."""
-
-    label: int
-    clock: Clock
-    network: Network
-    tls_factory: TlsSessionFactory | None
-    is_registered: Callable[[bytes], bool] | None
-    counters: Counter[str]
-
-    @property
-    def me(self) -> Callable[[], Hello]: ...
-    @property
-    def address_of(self) -> Callable[[NodeId], Address | None]: ...
-    def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
-    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
 
 
 class DataConnections:
     """Opens and supervises data connections in the node's thread, whichever thread uses them."""
 
-    def __init__(self, links: LinkTable) -> None:
-        self._links = links
-        self._clock = links.clock
+    def __init__(self, watchdogs: Watchdogs) -> None:
+        self._watchdogs = watchdogs
+        self._links = watchdogs.links
+        self._clock = watchdogs.links.clock
         self.server: DataConnectionUser | None = None
         """Serves inbound connections in the node's thread. If None, they are rejected."""
         self.loop_server: DataConnectionUser | None = None
         """Serves the inbound connections that are opened for one of its `loop_endpoints`."""
-        self._open: dict[DataConnection, ConnectionActivity] = {}
+        self._open: dict[DataConnection, float] = {}
+        """When each connection was last seen in use."""
         self._removed = trio.lowlevel.ParkingLot()
         self._is_check_scheduled = False
 
@@ -242,47 +294,35 @@ class DataConnections:
             The connection, and the endpoints that the peer serves in its event loop.
         """
         links = self._links
-        address, connection = links.address_of(node_id), None
+        address = links.address_of(node_id)
         if address is None or not self._has_room(node_id):
             return None
-        try:
-            with self._clock.timeout_at(self._clock.now() + DIAL_TIMEOUT):
-                connection = HandshakeConnection(await links.network.dial(address))
-                await connection.secure_outbound(
-                    links.tls_factory, self._clock, links.is_registered
-                )
-                hello = await exchange_hellos(connection, links.label, links.me())
-                if (
-                    isinstance(hello, Hello)
-                    and hello.node_id == node_id
-                    and not links.rejection_reason(hello, connection)
-                ):
-                    await connection.stream.send_all(link_frame(UseData(endpoint)))
-                    response = await connection.message()
-                    if isinstance(response, DataAccepted) and self._may_add(hello):
-                        data = self._add(connection, hello, scheduler, inbound=False)
-                        return data, response.loop_endpoints
-        except (OSError, RemoteProtocolError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # If the problem affects the link too, it is reported there.
-        finally:
-            if connection is not None and not connection.is_handed_over:
-                connection.stream.abort()
+        use = UseData(endpoint, links.random.getrandbits(62))
+        deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.distance
+        # If a problem affects the link too, it is reported there.
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+            async with dial_beside_link(links, node_id, address) as (connection, hello):
+                await connection.stream.send_all(link_frame(use))
+                response = await connection.message()
+                if isinstance(response, DataAccepted) and self._may_add(hello):
+                    data = self._add(connection, hello, scheduler, use, inbound=False)
+                    return data, response.loop_endpoints
         links.counters["links.data_dials_failed"] += 1
         return None
 
-    async def accept(self, connection: HandshakeConnection, hello: Hello, endpoint: str) -> bytes:
+    async def accept(self, connection: HandshakeConnection, hello: Hello, use: UseData) -> bytes:
         """Hand an authenticated connection to its server, or return the frame that rejects it."""
         server = self.server
         loop_endpoints: tuple[str, ...] = ()
         if self.loop_server is not None and not self.loop_server.scheduler.is_closed:
             loop_endpoints = tuple(self.loop_server.loop_endpoints)[:LOOP_ENDPOINTS_MAX]
-            server = self.loop_server if endpoint in loop_endpoints else server
+            server = self.loop_server if use.endpoint in loop_endpoints else server
         if server is None or not self._may_add(hello):
             self._links.counters["links.data_refused"] += 1
             return link_frame(Bye("busy"))
         await connection.stream.send_all(link_frame(DataAccepted(loop_endpoints)))
         if self._links.is_linked(hello.node_id, hello.boot):  # It may have been revoked meanwhile.
-            data = self._add(connection, hello, server.scheduler, inbound=True)
+            data = self._add(connection, hello, server.scheduler, use, inbound=True)
             server.scheduler.call_threadsafe(partial(server.attach, data))
         return b""
 
@@ -298,19 +338,32 @@ class DataConnections:
         return self._links.is_linked(hello.node_id, hello.boot) and self._has_room(hello.node_id)
 
     def _add(
-        self, handshake: HandshakeConnection, hello: Hello, scheduler: Scheduler, *, inbound: bool
+        self,
+        handshake: HandshakeConnection,
+        hello: Hello,
+        scheduler: Scheduler,
+        use: UseData,
+        *,
+        inbound: bool,
     ) -> DataConnection:
         handshake.is_handed_over = True
         connection = DataConnection(
-            handshake, hello, scheduler, inbound=inbound, on_closed=self._remove
+            handshake,
+            hello,
+            scheduler,
+            self._watchdogs,
+            id=use.id,
+            inbound=inbound,
+            on_closed=self._remove,
         )
-        self._open[connection] = ConnectionActivity(self._clock.now())
+        self._open[connection] = self._clock.now()
         self._links.counters["links.data_accepted" if inbound else "links.data_dialed"] += 1
         self._schedule_check()
         return connection
 
     def _remove(self, connection: DataConnection) -> None:
         self._open.pop(connection, None)
+        connection.watchdog.stop()
         self._removed.unpark_all()
 
     def link_lost(self, node_id: NodeId, *, linger: bool) -> None:
@@ -322,12 +375,11 @@ class DataConnections:
                 them.
         """
         for connection in [each for each in self._open if each.node_id == node_id]:
-            if not linger:
-                self._close(connection)
-                continue
-            if not connection.inbound:
-                self._retire(connection)
-            self._clock.call_at(self._clock.now() + LINGER, partial(self._close, connection))
+            if linger:
+                connection.avoid()
+                self._clock.call_at(self._clock.now() + LINGER, connection.abort)
+            else:
+                connection.abort()
 
     async def wait_inbound_closed(self) -> None:
         while any(connection.inbound for connection in self._open):
@@ -335,20 +387,10 @@ class DataConnections:
 
     def close_all(self) -> None:
         for connection in list(self._open):
-            self._close(connection)
+            connection.abort()
             if isinstance(connection.scheduler, TrioScheduler) or connection.scheduler.is_closed:
                 connection.stream.close()  # No callback will ever run.
         self._open.clear()
-
-    def _retire(self, connection: DataConnection) -> None:
-        connection.is_retired = True
-        connection.scheduler.call_threadsafe(lambda: connection.drained())
-
-    def _close(self, connection: DataConnection) -> None:
-        connection.is_retired = True
-        if connection.inbound:
-            connection.is_closed = True
-        connection.scheduler.call_threadsafe(connection.finish)
 
     def _schedule_check(self) -> None:
         if self._open and not self._is_check_scheduled:
@@ -357,20 +399,14 @@ class DataConnections:
 
     def _check(self) -> None:
         now = self._clock.now()
-        for connection, activity in list(self._open.items()):
-            if connection.is_used or connection.has_calls():
-                connection.is_used, activity.used_at = False, now
+        for connection, used_at in list(self._open.items()):
             if connection.scheduler.is_closed:  # The application closed its loop, but not the node.
                 connection.stream.close()
+                connection.replay.close()
                 self._remove(connection)
-            elif connection.reads != activity.reads:
-                activity.reads, activity.pings = connection.reads, 0
-            elif connection.stream.is_stalled():
-                self._close(connection)
-            elif not connection.inbound:  # Only the dialer can retire it without failing a call.
-                if activity.pings >= PINGS_MAX or now >= activity.used_at + IDLE_AFTER:
-                    self._retire(connection)
-                activity.pings += 1
-                connection.scheduler.call_threadsafe(connection.ping)
+            elif connection.is_used or connection.has_calls():
+                connection.is_used, self._open[connection] = False, now
+            elif now >= used_at + IDLE_AFTER:
+                connection.avoid()
         self._is_check_scheduled = False
         self._schedule_check()

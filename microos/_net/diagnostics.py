@@ -26,6 +26,29 @@ class LinkLost(msgspec.Struct, frozen=True):
     """Whether either side closed the link gracefully. If not, the peer may have crashed."""
 
 
+class ConnectionReplaced(msgspec.Struct, frozen=True):
+    """A connection stopped delivering data, and was resumed on a new one without any loss."""
+
+    _logged_as = ("info", "connection_replaced")
+
+    node_id: NodeId
+    address: Address
+
+
+class ConnectionStalled(msgspec.Struct, frozen=True):
+    """A connection was closed, because its replacement stalled at the same byte."""
+
+    _logged_as = ("warning", "connection_stalled")
+
+    node_id: NodeId
+    address: Address
+    advice: str = (
+        "handshakes with this node succeed but data doesn't get through, which usually means that "
+        "the network drops large packets; lower the interface's MTU, clamp the TCP MSS, or allow "
+        "ICMP 'fragmentation needed' and 'packet too big' messages"
+    )
+
+
 class DialFailed(msgspec.Struct, frozen=True):
     """A node could not be reached, and the frames queued for it were dropped."""
 
@@ -66,7 +89,16 @@ class FilesExhausted(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "files_exhausted")
 
 
-LinkDiagnostic = LinkUp | LinkLost | DialFailed | DuplicateNodeId | ForeignTraffic | FilesExhausted
+LinkDiagnostic = (
+    LinkUp
+    | LinkLost
+    | ConnectionReplaced
+    | ConnectionStalled
+    | DialFailed
+    | DuplicateNodeId
+    | ForeignTraffic
+    | FilesExhausted
+)
 
 
 class DialResult(msgspec.Struct, frozen=True):

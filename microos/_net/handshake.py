@@ -24,21 +24,23 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 | kind | message | fields |
 |---|---|---|
 | 0 | Hello | node ID, boot ID, name, address, label, cluster, version, service, age |
-| 1 | UseLink | – |
+| 1 | UseLink | connection ID |
 | 2 | AdmissionRequest | member, token |
 | 3 | AdmissionResponse | secrets, number, traffic key, changes, members |
-| 4 | UseData | endpoint |
+| 4 | UseData | endpoint, connection ID |
 | 5 | DataAccepted | loop endpoints |
 | 7 | PathProbe | dial back, padding |
 | 8 | PathResponse | source, dial back, padding |
-| 9 | LinkProbe | number |
-| 10 | LinkAck | number |
+| 9 | LinkProbe | received |
+| 10 | LinkAck | received |
 | 12 | Bye | reason |
+| 13 | ResumeRequest | connection ID, generation, start, sent, received, is receiving |
+| 14 | ResumeResponse | verdict, received |
 """
 
 from collections import deque
 from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 import trio
@@ -88,12 +90,16 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
 class UseLink(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Tells the acceptor that the dialer will use this connection as the link."""
 
+    id: int = 0
+    """A random number by which a `ResumeRequest` refers to this connection."""
+
 
 class UseData(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Replaces `UseLink` to open a data connection (`data_connection.py`)."""
 
     endpoint: Annotated[str, msgspec.Meta(max_length=limits.ENDPOINT_LENGTH)]
     """The endpoint that the dialer wants to call, which decides who serves the connection."""
+    id: int = 0
 
 
 class DataAccepted(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -168,15 +174,39 @@ class PathResponse(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class LinkProbe(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """A liveness probe. The peer replies with `LinkAck`, but any frame counts as a response."""
+    """Acknowledges input like `LinkAck`, and asks the peer to do the same."""
 
-    number: int
+    received: int
 
 
 class LinkAck(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Acknowledges a `LinkProbe`."""
+    """Reports how many bytes have arrived since the handshake."""
 
-    number: int
+    received: int
+
+
+class ResumeRequest(msgspec.Struct, frozen=True, array_like=True, tag=13):
+    """Replaces `UseLink` to offer a replacement for a silent connection (`resumption.py`)."""
+
+    id: int
+    generation: int
+    """How many times the connection has been replaced before."""
+    start: int
+    """The offset of the oldest byte that the dialer can replay."""
+    sent: int
+    received: int
+    is_receiving: bool
+    """Whether data has just arrived on the old connection."""
+
+
+ResumeVerdict = Literal["resume", "wait", "unknown", "stalled"]
+
+
+class ResumeResponse(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    """Accepts a replacement, keeps the old connection (`wait`), or declares it lost."""
+
+    verdict: ResumeVerdict
+    received: int = 0
 
 
 class Bye(msgspec.Struct, frozen=True, array_like=True, tag=12):
@@ -199,6 +229,8 @@ LinkMessage = (
     | PathResponse
     | LinkProbe
     | LinkAck
+    | ResumeRequest
+    | ResumeResponse
     | Bye
 )
 
@@ -227,8 +259,10 @@ class HandshakeConnection:
         self.certified_key = b""
         """The public key in the peer's certificate."""
         self.is_handed_over = False
-        """Whether the stream now belongs to a data connection."""
+        """Whether the stream now belongs to a data connection, or replaces another stream."""
         self.reader = FrameReader()
+        self.unread = 0
+        """The number of bytes that were received after the last handshake message."""
         self._frames: deque[tuple[Channel, bytes]] = deque()
 
     async def first_bytes(self) -> bytes:
@@ -285,11 +319,13 @@ class HandshakeConnection:
                 raise trio.BrokenResourceError("the connection closed during the handshake")
             self._frames.extend(self.reader.feed(data))
             size += len(data)
+            self.unread += len(data)
             if not self._frames and size > MESSAGE_MAX:  # Limit buffering for unknown peers.
                 raise RemoteProtocolError(
                     f"expected a link message, got an oversized frame ({size} bytes so far)"
                 )
         channel, body = self._frames.popleft()
+        self.unread -= limits.FRAME_HEADER + len(body)
         if channel is not Channel.LINK:
             raise RemoteProtocolError(
                 f"expected a frame on channel LINK, got channel {channel.name}"
@@ -345,3 +381,12 @@ def unpack_first_bytes(head: bytes, label: int) -> int:
     if len(head) < wire.PREFACE_SIZE:
         raise RemoteProtocolError(f"expected a microos preface, got {head!r}")
     return wire.unpack_preface(head, label)
+
+
+def describe_foreign(head: bytes) -> str:
+    """Classify an invalid connection by its first bytes."""
+    if head[:4] in wire.HTTP_METHODS:
+        return "http"
+    if head.startswith(wire.TLS):
+        return "encrypted"
+    return "malformed" if head[:2] == wire.MAGIC else "foreign"

@@ -8,59 +8,36 @@ A node may have two connections to the same peer. `peer.py` decides which one is
 and only that connection drains the outbox.
 
 A link is never closed just because the peer is unresponsive: the peer may be suspended or holding
-the GIL, and in-flight calls must survive such pauses. After an unacknowledged probe, the link is
-reset only if
-
-- the peer's host no longer acknowledges TCP data, meaning that the host is down or unreachable; or
-- two probes have gone unacknowledged even though the peer completed a handshake on a new connection
-  each time, which means that the peer is running but a middlebox, such as a proxy, is blackholing
-  this connection.
+the GIL, and in-flight calls must survive such pauses. Its watchdog (`resumption.py`) finds out
+whether the connection has been dropped instead, and if so, moves the link to a new stream.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
-from microos._base.types import BootId
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
     Hello,
     LinkAck,
     LinkProbe,
+    UseLink,
     decode_link_message,
     link_frame,
 )
+from microos._net.network import ByteStream
 from microos._net.outbox import FrameQueue
+from microos._net.resumption import LATE_TIMER, ConnectionWatchdog, ReplayBuffer, Watchdogs
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
 
-IDLE_BEFORE_PROBE = 10.0
-"""Seconds without incoming data after which a link is probed."""
-
-PROBE_WAIT = 5.0
-"""Seconds to wait for any data after a probe. An unreachable host is detected within 15 s."""
-
 SUSPECT_PROBE_WAIT = 1.0
 """Seconds to wait for any data after probing a link that is already suspected to be broken."""
-
-HANDSHAKES_MAX = 2
-"""Number of successful handshakes with the same peer after which an unresponsive link is reset.
-
-One handshake isn't enough evidence, because the peer may have become busy immediately afterward.
-"""
-
-LATE_TIMER = 1.0
-"""Timer delay, in seconds, above which we assume that our own process was paused.
-
-In that case, the peer's response may still be waiting unread in the socket.
-"""
 
 LINGER = 2.0
 """Seconds to keep reading from a link after it has been replaced."""
@@ -71,8 +48,7 @@ WRITE_MAX = limits.RPC_WINDOW + limits.RPC_FRAME_MAX
 A window of RPC frames overshoots by up to one frame, and should still need only one write.
 """
 
-CONTROL_FRAMES_MAX = 16
-"""Maximum probes and acks queued per link. Bounds memory use if a peer probes but never reads."""
+_RAFT, _SESSION = Channel.RAFT, Channel.SESSION  # Enum lookups are slow for the hot path.
 
 
 class PeerLink:
@@ -80,56 +56,52 @@ class PeerLink:
 
     Args:
         hello: The peer's `Hello`.
-        inbound: Whether the peer opened the connection.
-        our_boot: This process's boot ID.
-        on_silent: Called when a probe times out but the link isn't reset. The callback should dial
-            the peer, and call `probe_now` if the handshake succeeds.
+        use: The peer's `UseLink`, or None if this process dialed and has yet to send one.
     """
 
     def __init__(
         self,
         connection: HandshakeConnection,
         hello: Hello,
-        *,
-        inbound: bool,
-        our_boot: BootId,
-        clock: Clock,
-        on_silent: Callable[[PeerLink], None],
+        use: UseLink | None,
+        watchdogs: Watchdogs,
     ) -> None:
+        links = watchdogs.links
         self.connection = connection
         self.stream = connection.stream
         self.node_id = hello.node_id
         self.boot = hello.boot
         self.address = hello.address
-        self.inbound = inbound
-        self.dialer = hello.boot if inbound else our_boot
+        self.inbound = use is not None
+        self.dialer = hello.boot if self.inbound else links.me().boot
         self.outbox: FrameQueue | None = None
         """The queue of frames for the peer, or None if this isn't the active link."""
         self.received_bye = False
         self.sent_bye = False
         self.ended = False
         self.frames_in = 0
+        use = use or UseLink(links.random.getrandbits(62))
+        self.replay = ReplayBuffer(use.id, connection.unread, links.clock.now())
+        self.watchdog = ConnectionWatchdog(watchdogs, self)
 
-        self._clock = clock
-        self._last_received = clock.now()
+        self._clock = links.clock
+        self._quiet_max = 1.5 * links.timeouts.urgent_probe
+        """Seconds after which the response to a Raft heartbeat is overdue."""
         self._scope = trio.CancelScope()
+        self._reading = self._writing = trio.CancelScope()
+        """The scopes of the I/O on the current stream, which are cancelled if it is replaced."""
         self._awake = trio.Event()
         self._idle = False
         """Whether the writer is waiting for data."""
-        self._unsent = b""
-        """The part of an inline write that the socket didn't accept."""
+        self._unsent = b"" if self.inbound else link_frame(use)
+        """Bytes to write before any new frames, such as the rest of an inline write."""
         self._must_flush = False
         """Whether the TLS stream holds ciphertext from an inline write that must be flushed."""
-        self._control: deque[bytes] = deque()
+        self._control: type[LinkProbe | LinkAck] | None = None
+        """The link message to send ahead of all other frames."""
         self._bye_reason = ""
         self._discards_input = False
         self._aborted = False
-        self._on_silent = on_silent
-        self._handshakes = 0
-        """Number of handshakes with the peer since this link became unresponsive."""
-        self._probes = 0
-        self._probe_deadline: float | None = None
-        self._cancel_timer: Callable[[], None] = do_nothing
 
     @property
     def is_clean(self) -> bool:
@@ -155,9 +127,6 @@ class PeerLink:
         Returns:
             True if the stream should be closed gracefully, or False if it should be reset.
         """
-        # If both sides dialed, `probe_now` may have started the timer before this task first ran.
-        if self._probe_deadline is None:
-            self._check_silence()
         try:
             with self._scope:
                 await self._read(frame, calls, malformed)
@@ -171,21 +140,35 @@ class PeerLink:
         calls: Callable[[list[bytes]], None],
         malformed: Callable[[], None],
     ) -> None:
-        frames = self.connection.take_frames()
+        frames, replay = self.connection.take_frames(), self.replay
         while True:
+            stream = self.stream
             try:
-                if self._deliver(frames, frame, calls):
-                    return
-                data = await self.stream.receive_some(self.connection.reader.read_size)
-                if not data:
-                    return
-                self._last_received = self._clock.now()
-                self._probe_deadline = None
-                frames = [] if self._discards_input else self.connection.reader.feed(data)
+                with trio.CancelScope() as self._reading:
+                    while not self._deliver(frames, frame, calls):
+                        frames = []
+                        data = await stream.receive_some(self.connection.reader.read_size)
+                        if not data or stream is not self.stream:
+                            break
+                        replay.received_at = self._clock.now()
+                        if self._discards_input:
+                            continue
+                        if replay.is_switching:
+                            data = replay.skip_replayed(data)
+                        replay.received += len(data)
+                        if replay.received >= replay.ack_due:
+                            self._send_ack()
+                        frames = self.connection.reader.feed(data)
             except RemoteProtocolError:
                 frames = []
                 malformed()
                 self.close("protocol", discard=True)
+                continue
+            except (trio.BrokenResourceError, trio.ClosedResourceError):
+                if stream is self.stream:
+                    raise
+            if stream is self.stream:
+                return
 
     def _deliver(
         self,
@@ -222,10 +205,11 @@ class PeerLink:
     def _receive(self, body: bytes) -> bool:
         """Process a link message, and return whether it was `Bye`."""
         match decode_link_message(body):
-            case LinkProbe(number):
-                self.send_control(link_frame(LinkAck(number)))
-            case LinkAck():
-                pass  # Any incoming data already counts as a response to the liveness probe.
+            case (LinkProbe(received) | LinkAck(received)) as message:
+                self.replay.acknowledge(received)
+                self.watchdog.is_waiting()  # This cancels its timer.
+                if isinstance(message, LinkProbe):
+                    self._send_ack()
             case Bye():
                 self.received_bye = True
             case other:
@@ -240,20 +224,33 @@ class PeerLink:
         For performance, frames are queued without a lock or a channel. Frames that are queued
         during one write are coalesced into the next, without any added delay.
         """
-        try:
-            while not self.ended and not self.sent_bye:
-                frames = self._gather()
-                if not (frames or self._unsent or self._must_flush):
-                    self._awake = trio.Event()
-                    self._idle = True
+        while not self.ended:
+            stream = self.stream
+            with (
+                suppress(trio.BrokenResourceError, trio.ClosedResourceError),
+                trio.CancelScope() as self._writing,
+            ):
+                await self._write(stream)
+            while stream is self.stream and not self.ended:
+                self._awake = trio.Event()
+                await self._awake.wait()
+
+    async def _write(self, stream: ByteStream) -> None:
+        while not self.ended and stream is self.stream:
+            data = b"" if self.sent_bye else b"".join(self._gather())
+            if data:
+                self.replay.record(data)
+            elif not (self._unsent or self._must_flush):
+                self._awake = trio.Event()
+                self._idle = True
+                try:
                     await self._awake.wait()
+                finally:
                     self._idle = False
-                    continue
-                data = self._unsent + b"".join(frames)
-                self._unsent, self._must_flush = b"", False
-                await self.stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass
+                continue
+            data = self._unsent + data
+            self._unsent, self._must_flush = b"", False
+            await stream.send_all(data)
 
     def _gather(self) -> list[bytes]:
         """Return the data for the next write: link messages, then the outbox, then `Bye`."""
@@ -261,20 +258,29 @@ class PeerLink:
         if outbox is not None and outbox.on_drained is not None and not outbox.bulk_bytes:
             refill, outbox.on_drained = outbox.on_drained, None
             refill()
-        frames = list(self._control)
-        self._control.clear()
-        if self.outbox is not None:
+        control, self._control = self._control, None
+        frames = [] if control is None else [link_frame(control(self.replay.report()))]
+        if self.outbox:
+            self.watchdog.has_written = True
             frames += self.outbox.take(WRITE_MAX)
         if self._bye_reason and not self.outbox:
             frames.append(link_frame(Bye(self._bye_reason)))
             self.sent_bye = True
         return frames
 
-    def wake(self) -> None:
+    def wake(self, channel: Channel | None = None) -> None:
         """Write the queued frames inline, or wake the writer if the socket is full or busy.
 
         Writing inline saves the two event loop iterations that the writer task would need.
+
+        Args:
+            channel: The channel of the frames. Leases and elections can't wait for the routine
+                probe, so their frames may be accompanied by an urgent one.
         """
+        if channel is _SESSION or (
+            channel is _RAFT and self._clock.now() > self.replay.received_at + self._quiet_max
+        ):
+            self.watchdog.probe(urgent=True)
         has_waiter = self.outbox is not None and self.outbox.on_drained is not None
         if self._idle and self.stream.can_send_nowait and not (self._awake.is_set() or has_waiter):
             self._write_inline()
@@ -286,14 +292,14 @@ class PeerLink:
         if self.outbox is None or self._unsent or self._control or self._bye_reason or self.ended:
             return
         data = self._unsent = b"".join(self.outbox.take(WRITE_MAX))
+        self.replay.record(data)
+        self.watchdog.has_written = True
         self._unsent = data[self.stream.send_nowait(data) :]
         self._must_flush = not self.stream.can_send_nowait
 
-    def send_control(self, frame: bytes) -> None:
-        """Queue a link message ahead of all other frames."""
-        if len(self._control) < CONTROL_FRAMES_MAX:
-            self._control.append(frame)
-            self._awake.set()
+    def _send_ack(self) -> None:
+        self._control = self._control or LinkAck
+        self._awake.set()
 
     # Closing.
 
@@ -324,55 +330,45 @@ class PeerLink:
         self._scope.cancel()
 
     def finish(self) -> None:
-        """Stop the liveness timer and the writer task once the reader has exited."""
+        """Stop the watchdog and the writer task once the reader has exited."""
         self.ended = True
-        self._cancel_timer()
+        self.watchdog.stop()
+        self.replay.close()
         self._awake.set()
 
-    # Liveness.
+    def yield_to_spare(self) -> None:
+        """Reset this link unless it responds soon, because the peer may consider it closed."""
+        asked_at, received = self._clock.now(), self.replay.received
 
-    def probe_now(self, *, has_spare: bool = False) -> None:
-        """Probe this link with a short timeout, because the peer responded on another connection.
-
-        Args:
-            has_spare: Whether the peer is using the other connection, which suggests that the peer
-                considers this link closed.
-        """
-        if (
-            self._probe_deadline is None
-            or self._probe_deadline > self._clock.now() + SUSPECT_PROBE_WAIT
-        ):
-            self._probe(SUSPECT_PROBE_WAIT)
-            self._handshakes += 1
-        if has_spare:
-            self._handshakes = HANDSHAKES_MAX
-
-    def _check_silence(self) -> None:
-        """Timer callback that probes an idle link, or resets it if it is known to be broken."""
-        if self.ended:
-            return
-        now = self._clock.now()
-        if self._probe_deadline is None:
-            if now < self._last_received + IDLE_BEFORE_PROBE:
-                self._set_timer(self._last_received + IDLE_BEFORE_PROBE)
+        def check() -> None:
+            if self.ended or self.replay.received > received:
+                return
+            if self._clock.now() > asked_at + SUSPECT_PROBE_WAIT + LATE_TIMER:
+                self.yield_to_spare()
             else:
-                self._probe(PROBE_WAIT)
-        elif now > self._probe_deadline + LATE_TIMER:
-            self._probe(PROBE_WAIT)
-        elif self._handshakes >= HANDSHAKES_MAX or self.stream.is_stalled():
-            self.abort()
-        else:
-            self._probe(PROBE_WAIT)
-            self._on_silent(self)
+                self.abort()
 
-    def _probe(self, wait: float) -> None:
-        if self._probe_deadline is None:
-            self._handshakes = 0
-        self._probes += 1
-        self.send_control(link_frame(LinkProbe(self._probes)))
-        self._probe_deadline = self._clock.now() + wait
-        self._set_timer(self._probe_deadline)
+        self.watchdog.probe()
+        self._clock.call_at(asked_at + SUSPECT_PROBE_WAIT, check)
 
-    def _set_timer(self, deadline: float) -> None:
-        self._cancel_timer()
-        self._cancel_timer = self._clock.call_at(deadline, self._check_silence)
+    # The rest of the `ResumableConnection` interface.
+
+    def send_probe(self) -> None:
+        self._control = LinkProbe
+        self._awake.set()
+
+    def switch(self, stream: ByteStream, peer_received: int) -> None:
+        if self.ended:
+            stream.abort()
+            return
+        self._unsent, self._must_flush = self.replay.switch(self.stream, peer_received), False
+        self.stream = self.connection.stream = stream
+        self._reading.cancel()
+        self._writing.cancel()
+        self._awake.set()
+
+    async def catch_up(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    def avoid(self) -> None:
+        """Do nothing, because there is no alternative to a link."""

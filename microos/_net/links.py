@@ -6,7 +6,7 @@
 
 There is one link per pair of processes, and each process is identified by its node ID and boot ID.
 `handshake.py` establishes connections, `peer.py` chooses between duplicate connections, and
-`link.py` performs the I/O.
+`link.py` performs the I/O. `resumption.py` replaces connections that are silently dropped.
 
 Invalid input, whether from a browser, a port scanner, another cluster or a peer with corrupted
 memory, never reaches other components: the error is counted and the connection is closed. If a
@@ -22,7 +22,7 @@ from __future__ import annotations
 import errno
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 
 import trio
 
@@ -46,8 +46,10 @@ from microos._net.handshake import (
     HandshakeConnection,
     Hello,
     LinkMessage,
+    ResumeRequest,
     UseData,
     UseLink,
+    describe_foreign,
     exchange_hellos,
     is_valid_address,
     link_frame,
@@ -57,16 +59,18 @@ from microos._net.link import PeerLink
 from microos._net.network import LOCAL, ByteStream, Network, StreamListener
 from microos._net.outbox import FrameQueue
 from microos._net.peer import Peer
+from microos._net.resumption import Watchdogs
 from microos._net.tls_stream import TlsError, TlsSessionFactory
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
+from microos.settings import DerivedTimeouts
 
 HANDSHAKE_TIMEOUT = 2.0
 """Seconds allowed between accepting a connection and receiving its `UseLink`."""
 
 DIAL_TIMEOUT = 1.0
-"""Timeout in seconds for a dial triggered by `send`."""
+"""Timeout in seconds for a dial triggered by `send`. Both timeouts grow for distant nodes."""
 
 MUTUAL_REJECTIONS = ("self", "other_cluster")
 """Rejection reasons for which the acceptor still responds with its own `Hello`.
@@ -138,9 +142,9 @@ class LinkManager:
     on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
     tls_factory: TlsSessionFactory | None = None
     is_registered: Callable[[bytes], bool] | None = None
+    timeouts: DerivedTimeouts = field(default_factory=DerivedTimeouts)
 
     def __post_init__(self) -> None:
-
         self._nursery: trio.Nursery | None = None
         self._peers: dict[NodeId, Peer] = {}
         self._open: dict[HandshakeConnection, None] = {}
@@ -156,7 +160,8 @@ class LinkManager:
         self.counters: Counter[str] = Counter()
         self.unauthenticated: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
         """The time, host and kind of the latest handshakes with a wrong secret or label."""
-        self.data = DataConnections(self)
+        self._watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
+        self.data = DataConnections(self._watchdogs)
 
     # Public operations.
 
@@ -208,7 +213,7 @@ class LinkManager:
                 frames = wire.pack_frames(channel, bodies)
                 taken = peer.outbox.put(frames, urgent=urgent, bulk=bulk)
                 if taken and peer.link is not None:
-                    peer.link.wake()
+                    peer.link.wake(channel)
         except Exception as error:
             # Never let the exception propagate, because the caller may be the Raft driver or an
             # application task.
@@ -271,6 +276,11 @@ class LinkManager:
         self._drop_outbox(peer)
         self.on_diagnostic(LinkLost(node_id, boot, clean=True))
 
+    def probe(self, node_id: NodeId) -> None:
+        """Check whether the link to a node has been dropped, because a message is overdue."""
+        if (peer := self._peers.get(node_id)) is not None and peer.link is not None:
+            peer.link.watchdog.probe(urgent=True)
+
     def reset_backoff(self, node_id: NodeId) -> None:
         """Reset the reconnect backoff for a node that gossip reports as alive."""
         peer = self._peers.get(node_id)
@@ -316,6 +326,7 @@ class LinkManager:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
+                nursery.start_soon(self._watchdogs.run)
                 try:
                     for listener in listeners:
                         nursery.start_soon(self._accept, listener, nursery)
@@ -380,7 +391,8 @@ class LinkManager:
         flags, link, rejected = 0, None, False
         reply, wait = b"", CLOSE_WAIT
         source = connection.stream.peer
-        with self.clock.timeout_at(self.clock.now() + HANDSHAKE_TIMEOUT) as scope:
+        timeout = HANDSHAKE_TIMEOUT * self.timeouts.distance
+        with self.clock.timeout_at(self.clock.now() + timeout) as scope:
             head = await connection.first_bytes()
             if not head:
                 # The peer sent no data: either it abandoned the connection attempt, or this is a
@@ -407,7 +419,7 @@ class LinkManager:
                 if error.reason == "plain":
                     reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
             except RemoteProtocolError:
-                what = _describe(head)
+                what = describe_foreign(head)
                 self._foreign(source, what)
                 if what == "http":
                     reply, wait = wire.HTTP_RESPONSE, HTTP_TIMEOUT
@@ -462,12 +474,14 @@ class LinkManager:
         # The dialer can delay its response until after it has been revoked.
         rejection = rejection or self.admit(hello, connection.certified_key)
         if isinstance(response, UseData) and not (rejection or self._leaving):
-            return None, await self.data.accept(connection, hello, response.endpoint)
-        if not isinstance(response, UseLink | UseData):
+            return None, await self.data.accept(connection, hello, response)
+        if isinstance(response, ResumeRequest) and not rejection:
+            return None, await self._watchdogs.accept(connection, hello, response)
+        if not isinstance(response, UseLink | UseData | ResumeRequest):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
-        if rejection or self._leaving:
+        if rejection or self._leaving or not isinstance(response, UseLink):
             return None, link_frame(Bye(rejection or "leave"))
-        return self._link(connection, hello, inbound=True), b""
+        return self._link(connection, hello, response), b""
 
     async def _control(self, stream: ByteStream) -> None:
         if self.on_control is None:
@@ -492,7 +506,7 @@ class LinkManager:
         return peer
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
-        result = await self.dial(address, peer.node_id, DIAL_TIMEOUT)
+        result = await self.dial(address, peer.node_id, self._watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:
             return
@@ -563,7 +577,7 @@ class LinkManager:
         elif self._leaving or self._nursery is None:
             bye_reason = "leave"
         elif peer is not None and peer.link is not None and peer.link.boot == hello.boot:
-            peer.link.probe_now()
+            peer.link.watchdog.probe(urgent=True)
             bye_reason = "duplicate"
         if self._nursery is None:
             pass  # `run` has exited, so the caller drops the connection.
@@ -571,9 +585,7 @@ class LinkManager:
             reply = link_frame(Bye(bye_reason))
             self._nursery.start_soon(self._close_outbound, connection, reply)
         else:
-            link = self._link(connection, hello, inbound=False)
-            link.send_control(link_frame(UseLink()))
-            self._nursery.start_soon(self._serve, link)
+            self._nursery.start_soon(self._serve, self._link(connection, hello, None))
         return DialResult(outcome, hello.node_id, hello.boot)
 
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
@@ -620,17 +632,9 @@ class LinkManager:
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
-    def _link(self, connection: HandshakeConnection, hello: Hello, *, inbound: bool) -> PeerLink:
+    def _link(self, connection: HandshakeConnection, hello: Hello, use: UseLink | None) -> PeerLink:
         """Turn the connection into a link. The caller must then run `_serve`."""
-        our_boot = self.me().boot
-        link = PeerLink(
-            connection,
-            hello,
-            inbound=inbound,
-            our_boot=our_boot,
-            clock=self.clock,
-            on_silent=self._cross_check,
-        )
+        link = PeerLink(connection, hello, use, self._watchdogs)
         self._live[link] = None
         peer = self._peer(hello.node_id)
         is_first = peer.link is None
@@ -641,15 +645,9 @@ class LinkManager:
             self.on_diagnostic(LinkLost(ended.node_id, ended.boot, clean=False))
         if is_first or ended is not None:
             self.on_diagnostic(
-                LinkUp(link.node_id, link.boot, link.address, inbound, hello.service)
+                LinkUp(link.node_id, link.boot, link.address, link.inbound, hello.service)
             )
         return link
-
-    def _cross_check(self, link: PeerLink) -> None:
-        """Redial an unresponsive peer to distinguish a broken connection from a busy process."""
-        if self._nursery is not None:
-            address = self.address_of(link.node_id) or link.address
-            self._nursery.start_soon(self.dial, address, link.node_id, DIAL_TIMEOUT)
 
     async def _serve(self, link: PeerLink) -> None:
         """Run a link's reader and writer until it closes."""
@@ -796,12 +794,3 @@ class LinkManager:
             peer.check()
             assert peer.link is None or peer.link in self._live
             assert peer.spare is None or peer.spare in self._live
-
-
-def _describe(head: bytes) -> str:
-    """Classify an invalid connection by its first bytes."""
-    if head[:4] in wire.HTTP_METHODS:
-        return "http"
-    if head.startswith(wire.TLS):
-        return "encrypted"
-    return "malformed" if head[:2] == wire.MAGIC else "foreign"

@@ -79,7 +79,7 @@ class Peer:
             if spare is not None:
                 spare.retire()
             self.spare = link
-            old.probe_now(has_spare=True)
+            old.yield_to_spare()
         return None
 
     def remove_link(self, link: PeerLink) -> bool:

@@ -153,16 +153,15 @@ class TlsStream:
 
     def receive_nowait(self, max_bytes: int) -> bytes | None:
         ciphertext = cast(PollableStream, self._stream).receive_nowait(max_bytes)
-        if not ciphertext:
-            return ciphertext
-        self._session.feed(ciphertext)
+        if ciphertext:
+            self._session.feed(ciphertext)
         parts = []
         try:
             while data := self._session.read(CHUNK):
                 parts.append(data)
         except RemoteProtocolError:
             return b""
-        return b"".join(parts) if parts else data
+        return b"".join(parts) if parts else (ciphertext if ciphertext == b"" else data)
 
     def fileno(self) -> int:
         return cast(PollableStream, self._stream).fileno()

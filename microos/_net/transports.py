@@ -74,8 +74,13 @@ class StreamTransport:
         """Deliver some of the data that has already arrived, and return whether there was any."""
         return False
 
-    def close(self) -> None:
+    def detach(self) -> None:
+        """Stop all I/O and callbacks, but leave the stream open."""
         raise NotImplementedError
+
+    def close(self) -> None:
+        self.detach()
+        self._stream.close()
 
 
 class TrioTransport(StreamTransport):
@@ -97,8 +102,11 @@ class TrioTransport(StreamTransport):
                     self._wait_writable()
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     while data := await self._stream.receive_some(self._listener.read_size):
+                        if self._scope.cancel_called:
+                            break
                         self._listener.data_received(data)
-                self._listener.connection_lost()
+                if not self._scope.cancel_called:
+                    self._listener.connection_lost()
 
     def _wait_writable(self) -> None:
         if self._nursery is not None:
@@ -113,10 +121,9 @@ class TrioTransport(StreamTransport):
             self.is_backlogged = False
             self._listener.drained()
 
-    def close(self) -> None:
+    def detach(self) -> None:
         self._scope.cancel()
         self._nursery = None
-        self._stream.close()
 
 
 class SelectorTransport(StreamTransport):
@@ -150,8 +157,11 @@ class SelectorTransport(StreamTransport):
         self._selector.watch(self._descriptor, self.poll, None)
         self._listener.drained()
 
-    def close(self) -> None:
+    def detach(self) -> None:
         self._selector.watch(self._descriptor, None, None)
+
+    def close(self) -> None:
+        self.detach()
         # Closing with unread input would send a TCP reset, which discards unsent responses.
         self._socket.receive_nowait(self._listener.read_size)
         self._stream.close()

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import microos
-from microos._net.link import IDLE_BEFORE_PROBE, PROBE_WAIT
+from microos._net.resumption import IDLE_BEFORE_PROBE, PROBE_WAIT
 from microos.errors import NoMemberError, UncertainError
 from microos.service._service import Service
 from tests.acceptance.test_client import start_client

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any
 
 import pytest
 import trio
 
 from microos._base.hlc import COUNTER_BITS
-from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER, PINGS_MAX
+from microos._net.data_connection import CHECK_INTERVAL, IDLE_AFTER
 from microos.errors import UncertainError
 from microos.service import Service
 from microos.settings import Settings
@@ -103,16 +102,32 @@ def test_a_call_fails_when_the_host_of_its_data_connection_disappears() -> None:
     run(scenario)
 
 
-def test_new_calls_avoid_a_data_connection_that_a_middlebox_blackholes() -> None:
+@pytest.mark.parametrize("direction", ["requests", "responses"])
+def test_a_call_survives_a_data_connection_that_a_middlebox_blackholes(direction: str) -> None:
+    async def scenario(cluster: Cluster, work: Work) -> None:
+        [connection] = connections(cluster, CALLER if direction == "requests" else SERVER)
+        for id in (1, 2, 3):
+            connection.stream._out.drop(acknowledged=id != 2)
+            assert await cluster[CALLER].call(ONCE, id, timeout=2.0) == (SERVER, id)
+            assert len(work.runs_of(id)) == 1
+        assert not connection.is_retired
+
+    run(scenario)
+
+
+def test_calls_avoid_a_blackholed_data_connection_that_the_caller_cannot_replace() -> None:
     async def scenario(cluster: Cluster, work: Work) -> None:
         [blackholed] = connections(cluster, CALLER)
-        blackholed.stream.send_nowait = len
-        end = cluster.now + (PINGS_MAX + 4) * CHECK_INTERVAL
-        while cluster.now < end:
-            with suppress(UncertainError):
-                await cluster[CALLER].call(ONCE, 1, timeout=1.0)
-            await cluster.sleep(3.0)
-        assert await cluster[CALLER].call(ONCE, 2) == (SERVER, 2)
+        blackholed.stream._out.drop(acknowledged=True)
+        cluster.hub.rejected.add((f"n{CALLER}", f"n{SERVER}"))
+
+        async def call_meanwhile() -> None:
+            await cluster.sleep(2.0)
+            assert await cluster[CALLER].call(ONCE, 2, timeout=0.1) == (SERVER, 2)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call_meanwhile)
+            assert await cluster[CALLER].call(ONCE, 1, timeout=15.0) == (SERVER, 1)
         assert blackholed not in connections(cluster, CALLER)
 
     run(scenario)
@@ -195,7 +210,7 @@ def test_a_large_last_response_survives_calls_that_cross_the_servers_shutdown() 
             data = await receive(size)
             if len(data) > 1000:
                 await cluster.wait_until(lambda: not has_link(connection.node_id), 30.0)
-                connection.ping()
+                connection.send_probe()
                 await cluster.sleep(0.02)
             return data
 

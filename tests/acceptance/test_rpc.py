@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import BootId
 from microos._net.diagnostics import LinkLost
-from microos._net.link import IDLE_BEFORE_PROBE, PROBE_WAIT
+from microos._net.resumption import IDLE_BEFORE_PROBE, PROBE_WAIT
 from microos.errors import (
     ConflictError,
     LeaseLostError,

@@ -19,7 +19,6 @@ from microos._cluster.consensus.feed import COMMIT, CommitRequest
 from microos._cluster.consensus.sessions import SUBMIT
 from microos._cluster.membership.health import HealthAdvert
 from microos._cluster.membership.roster import AnnounceClient, ClientRoster
-from microos._cluster.membership.untrusted import PRESENCE_TTL
 from microos._net.wire import Channel
 from microos._security.access import ADMIN, AuditContext
 from microos.errors import UnauthorizedError
@@ -27,11 +26,13 @@ from microos.http._endpoint import HttpCaller
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import CloseSession, ExpireSessions, OpenSession
 from microos.service import Service
+from microos.settings import DerivedTimeouts
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready, request_admission
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
 
+PRESENCE_TTL = DerivedTimeouts().presence_ttl
 WHERE = microos.remote("thumbnails.where", returns=str)
 
 

@@ -80,6 +80,31 @@ async def test_store_operations_complete_while_a_clients_node_is_stalled(app: Ap
         assert await counts.get_many(["a", "b", "c"]) == {"a": 2, "c": 3}
 
 
+async def test_calls_and_store_operations_survive_dropped_data_connections(app: App) -> None:
+    skip_trio(app)
+    shop, calls = microos.Service("shop"), []
+
+    @shop.rpc
+    async def echo(data: bytes) -> bytes:
+        calls.append(len(data))
+        return data
+
+    server, node = await app.open(shop), await app.open(client=True)
+    counts = node.kv.bucket("counts", int)
+    await connect(app, node, partial(node.call, echo, b""))
+    await connect(app, node, partial(counts.put, "a", 0))
+
+    def swallow_output(of: Any) -> None:
+        for connection in data_connections(of):
+            connection.stream.send_nowait = len
+
+    swallow_output(server)
+    assert await node.call(echo, b"x" * 3_000_000, timeout=PATIENCE) == b"x" * 3_000_000
+    swallow_output(node)
+    assert await counts.incr("a", timeout=PATIENCE) == 1
+    assert calls.count(3_000_000) == 1
+
+
 async def test_concurrent_writers_never_share_a_version_or_lose_an_update(app: App) -> None:
     await app.open(client=False)
     counts = (await app.open()).kv.bucket("counts", int)

@@ -52,7 +52,7 @@ THINK = 0.1
 STEP = 0.02
 """Poll interval for a held lock, in seconds.
 
-This must be less than half of `microos._cluster.consensus.sessions.MARGIN`, the safety margin by
+This must be less than half of the fixed part of `DerivedTimeouts.lease`, the safety margin by
 which an owner stops ahead of its lease expiry.
 """
 

@@ -17,11 +17,11 @@ from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
 from microos._net.diagnostics import DuplicateNodeId
 from microos._net.handshake import Bye, Hello, LinkProbe, UseLink, link_frame
-from microos._net.link import CONTROL_FRAMES_MAX
 from microos._net.links import HANDSHAKE_TIMEOUT
 from microos._net.network import ByteStream
 from microos._net.system import SystemNetwork
 from microos._net.wire import Channel
+from microos.testing._sim.memory_network import WINDOW
 from tests.net.nodes import Node, Simulation, until
 
 LABEL = label_hash("test")
@@ -240,7 +240,7 @@ async def test_responses_to_unread_probes_are_limited(
 
     [link] = node.open_links
     assert link.frames_in == 20_000
-    assert len(link._control) <= CONTROL_FRAMES_MAX
+    assert link.replay.sent <= WINDOW + 100, "at most one ack waits for the socket"
 
 
 async def test_control_connections_reach_their_handler(

@@ -15,6 +15,8 @@ from microos._net.handshake import (
     Hello,
     LinkMessage,
     LinkProbe,
+    ResumeRequest,
+    ResumeResponse,
     UseLink,
     decode_link_message,
     link_frame,
@@ -40,7 +42,7 @@ class ScriptedPeer:
         self.sim.addresses[self.hello.node_id] = self._listener.address
         assert node.links.send(self.hello.node_id, Channel.RAFT, b"a reason to dial")
         connection = await self.shake_hands()
-        assert await connection.message() == UseLink()
+        assert isinstance(await connection.message(), UseLink)
         return connection
 
     async def shake_hands(self) -> HandshakeConnection:
@@ -124,7 +126,7 @@ async def test_smaller_boot_id_keeps_its_own_connection(
 
     node.links.send(peer.hello.node_id, Channel.RAFT, b"over ours")
 
-    assert await received(accepted) == [b"a reason to dial", LinkProbe(1), b"over ours"]
+    assert await received(accepted) == [b"a reason to dial", LinkProbe(0), b"over ours"]
     assert await received(dialled) == []
 
 
@@ -141,7 +143,7 @@ async def test_spare_connection_replaces_a_broken_link(
     await trio.sleep(0.1)
     node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
-    assert await received(dialled) == [b"over the spare"]
+    assert await received(dialled) == [LinkProbe(0), b"over the spare"]
     assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]
 
 
@@ -156,23 +158,25 @@ async def test_link_lost_by_the_other_side_is_replaced_immediately(
 
     node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
-    assert await received(dialled) == [b"over the spare"]
+    assert await received(dialled) == [LinkProbe(0), b"over the spare"]
     assert node.connections == 1
 
 
-async def test_silent_link_is_reset_once_its_peer_keeps_responding_on_new_connections(
+async def test_silent_link_is_reset_once_its_peer_denies_having_it(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
     peer = ScriptedPeer(sim, 7)
-    await peer.accept(node)
+    accepted = await peer.accept(node)
+    await accepted.stream.send_all(wire.pack_frame(Channel.RAFT, b"a sign of life"))
 
-    with trio.fail_after(60.0):
-        await peer.shake_hands()
-        await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
-        assert node.links.is_linked(peer.hello.node_id)  # It may have become busy just now.
-        await peer.shake_hands()
-        await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
+    for verdict in ("wait", "wait", "unknown"):
+        assert node.links.is_linked(peer.hello.node_id)
+        with trio.fail_after(5.0):
+            connection = await peer.shake_hands()
+            assert isinstance(await connection.message(), ResumeRequest)
+        await connection.stream.send_all(link_frame(ResumeResponse(verdict)))
+        await trio.sleep(0.01)
 
     assert not node.links.is_linked(peer.hello.node_id)
 

@@ -152,6 +152,9 @@ class Layer:
         """Break one of a node's links and return a function that repairs it (`node` layer only)."""
         return None
 
+    def drop_connections(self, pairs: Sequence[tuple[int, int]], *, acknowledged: bool) -> None:
+        """Silently drop the open connections of (sender, receiver) pairs (`node` layer only)."""
+
     def hang(self, node: int) -> Callable[[], None] | None:
         """Block an application's event loop and return its resume function (`node` layer only)."""
         return None
@@ -243,12 +246,14 @@ class Layer:
                 return self.break_link(node, fault)
             case "partition":
                 return self._cut_links(self._between(fault.numbers("side")))
-            case "isolate":
+            case "isolate" | "forget":
                 pairs = self._between([node])
                 one_way = fault.number("one_way")
                 if one_way:
                     pairs = [pair for pair in pairs if pair[one_way - 1] == node]
-                return self._cut_links(pairs)
+                if fault.kind == "isolate":
+                    return self._cut_links(pairs)
+                self.drop_connections(pairs, acknowledged=bool(fault.number("acknowledged")))
             case "bridge":
                 side = fault.numbers("side")
                 return self._cut_links([p for p in self._between(side) if node not in p])

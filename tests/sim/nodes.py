@@ -433,6 +433,11 @@ class NodesSimulation(Layer):
         how = BREAKAGES[fault.number("how")]
         return self.network.break_link(self._hub, machine.name, self.machines[peer].name, how)
 
+    def drop_connections(self, pairs: Sequence[tuple[int, int]], *, acknowledged: bool) -> None:
+        for sender, receiver in pairs:
+            names = self.machines[sender].name, self.machines[receiver].name
+            self._hub.drop_connections(*names, acknowledged=acknowledged)
+
     def operate(self, number: int) -> None:
         chance = self.sim.random(f"operator {number}")
         operator = Operator(self, self.machines, chance, self.network.horizon)

@@ -29,8 +29,8 @@ KINDS = (
     *("stall", "full", "sync_error"),
     *("transfer", "change"),
 )
-"""All fault kinds except `stop`, `leave`, `link`, `hang`, `fuzz`, `operator` and `rollout`, which
-are drawn separately.
+"""All fault kinds except `stop`, `leave`, `link`, `forget`, `hang`, `fuzz`, `operator` and
+`rollout`, which are drawn separately.
 """
 
 SYNC_RARE_FACTOR = 50
@@ -270,6 +270,7 @@ def draw(
             plan.append(_broken_link(chance, config, at, 1 + chance.randrange(config.tail_ns - at)))
         plan += _client_restarts(chance, config)
     plan += cuts
+    plan += _dropped_connections(Random(f"{seed}/{nodes}/{seconds}/{layer}/forget"), config)
     plan += _departures(Random(f"{seed}/{nodes}/{seconds}/{layer}/leave"), config)
     return config, plan + _fuzz_faults(Random(f"{seed}/{nodes}/{seconds}/{layer}/fuzz"), config)
 
@@ -484,6 +485,24 @@ def _broken_link(chance: Random, config: Config, at: int, duration: int) -> Faul
         "for_ns": duration,
     }
     return Fault(at, "link", what)
+
+
+def _dropped_connections(chance: Random, config: Config) -> list[Fault]:
+    """In half of the runs, return faults that silently drop all open connections of a node."""
+    if config.layer != "node" or not config.tail_ns or chance.random() < 0.5:
+        return []
+    return [
+        Fault(
+            chance.randrange(config.tail_ns),
+            "forget",
+            {
+                "node": chance.choice((LEADER, *range(config.nodes))),
+                "one_way": chance.choice((0, 0, 1, 2)),
+                "acknowledged": chance.randrange(2),
+            },
+        )
+        for _ in range(chance.choice((1, 3, 20)))
+    ]
 
 
 def _client_restarts(chance: Random, config: Config) -> list[Fault]:

@@ -75,6 +75,7 @@ class SessionExpiry:
 
     Args:
         respond: Sends a keep-alive response to the node that made the request.
+        probe_link: Checks the link to a silent node, which may be unable to dial a replacement.
     """
 
     _runtime: Runtime
@@ -82,6 +83,7 @@ class SessionExpiry:
     _consensus: LogAccess
     _machines: CompositeMachine
     _respond: Callable[[KeepAliveResponse, NodeId], None]
+    _probe_link: Callable[[NodeId], None]
 
     def __post_init__(self) -> None:
         self._clock = self._runtime.clock
@@ -203,6 +205,7 @@ class SessionExpiry:
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
         for id in silent:
+            self._probe_link(self._machines.sessions()[id].node_id)
             left = max(0.0, self._deadlines[id] - now)
             if self._propose(CheckpointSession(id, min(left, self._machines.sessions()[id].ttl))):
                 self._unsettled[id] = None

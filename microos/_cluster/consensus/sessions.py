@@ -8,7 +8,7 @@ session expired earlier than the leader does:
     leader        arrived ────────────────────────── ttl ────▶ ExpireSessions is proposed
 
 The node therefore stops using a lock before another node can acquire it, provided that the two
-clock rates differ by less than `CLOCK_DRIFT_MAX`. This depends on three rules:
+clock rates differ by less than `DerivedTimeouts.clock_drift_max`. Three rules ensure this:
 
 - The leader acknowledges a keep-alive only after completing a heartbeat round that started after
   the keep-alive arrived, so a deposed leader never acknowledges one.
@@ -32,7 +32,8 @@ responsive. To the cluster, a hung event loop therefore looks like a suspended p
 Keep-alives are sent directly to the leader. If the previous keep-alive wasn't acknowledged, or no
 leader is known, a second copy is relayed through another member, so that a single broken link
 doesn't cause a lease to expire. The route has no effect on safety, because the node measures the
-TTL from the moment it sent the keep-alive.
+TTL from the moment it sent the keep-alive. Every keep-alive also probes its link, so that a
+silently dropped connection is replaced while most of the lease remains (`_net/resumption.py`).
 
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
 """
@@ -66,18 +67,10 @@ from microos.raft.sessions import (
     SessionEnded,
     decode_system_result,
 )
-
-CLOCK_DRIFT_MAX = 0.10
-"""The largest relative difference in clock rate under which leases are safe."""
-
-MARGIN = 0.05
-"""Seconds by which a node expires its session early, to give critical sections time to exit."""
+from microos.settings import DerivedTimeouts
 
 SUBMIT = "microos.submit"
 """The leader's endpoint that commits a command for a node whose disk is full or stalled."""
-
-TTL_MIN_ELECTIONS = 2.0
-"""The minimum session TTL in election timeouts, so that sessions survive an election."""
 
 FORWARDER_BACKOFF = 30.0
 """Seconds for which a member is avoided after it fails to relay a keep-alive."""
@@ -104,22 +97,6 @@ class EventLoopHung(msgspec.Struct, frozen=True):
     )
 
 
-def renewal_interval(ttl: float, election_timeout: float) -> float:
-    """Return the number of seconds between renewals of a session.
-
-    The interval leaves enough of the TTL to recover from a lost message or to complete an election,
-    including its fsyncs. A session whose TTL spans many election timeouts is renewed three times
-    per TTL.
-    """
-    spare = ttl - 1.5 * election_timeout
-    return max(retry_interval(election_timeout), min(spare / 2, ttl / 3))
-
-
-def retry_interval(election_timeout: float) -> float:
-    """Return the number of seconds before an unacknowledged renewal is retried."""
-    return election_timeout / 4
-
-
 class SessionManager:
     """Opens and renews a node's sessions. The leader's side is delegated to `expiry`."""
 
@@ -130,6 +107,7 @@ class SessionManager:
         self._node = parts.local.node_id
         self._boot = parts.local.boot
         self._send = parts.transport.links.send
+        self._probe_link = parts.transport.links.probe
         self._calls = parts.transport.calls
         self._members = parts.members
         self._own: dict[float, NodeSession] = {}
@@ -155,7 +133,7 @@ class SessionManager:
         """Switch to a different view of the same Raft group, because this node's role changed."""
         self._consensus, self._machines = consensus, machines
         self.expiry = SessionExpiry(
-            self._runtime, self._settings, consensus, machines, self._respond
+            self._runtime, self._settings, consensus, machines, self._respond, self._probe_link
         )
 
     async def get(self, ttl: float, deadline: float) -> NodeSession:
@@ -170,7 +148,7 @@ class SessionManager:
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
-        ttl = max(ttl, TTL_MIN_ELECTIONS * self._consensus.election_timeout)
+        ttl = max(ttl, self._timeouts.ttl_min)
         session = self._usable(ttl)
         if session is not None:
             return session
@@ -221,7 +199,11 @@ class SessionManager:
                 raise AssertionError(f"expected an OpenSessionResult, got {other!r}")
 
     def _local_expiry(self, sent: float, ttl: float) -> float:
-        return sent + ttl * (1.0 - CLOCK_DRIFT_MAX) - MARGIN
+        return sent + self._timeouts.lease(ttl)
+
+    @property
+    def _timeouts(self) -> DerivedTimeouts:
+        return DerivedTimeouts(self._consensus.election_timeout)  # It grows with fsync latency.
 
     async def submit(
         self,
@@ -299,7 +281,7 @@ class SessionManager:
             now = self._clock.now()
             self._forget_unused()
             due = [self._due_at(session) for session in self._own.values()]
-            retry = now + retry_interval(self._consensus.election_timeout)
+            retry = now + self._timeouts.renewal_retry
             if due and (has_new_leader or min(due) <= now):
                 renewable = await self._renewable(retry)
                 if renewable:
@@ -340,7 +322,7 @@ class SessionManager:
     def _due_at(self, session: NodeSession) -> float:
         """Return when the next renewal is due, based on the last acknowledged renewal."""
         renewed = session.deadline - self._local_expiry(0.0, session.ttl)
-        return renewed + renewal_interval(session.ttl, self._consensus.election_timeout)
+        return renewed + self._timeouts.renewal_interval(session.ttl)
 
     def _renew(self, ids: tuple[SessionId, ...]) -> None:
         leader = self._consensus.leader

@@ -22,7 +22,6 @@ from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.quorum_probe import QuorumProbe
 from microos._cluster.consensus.session import NodeSession
-from microos._cluster.consensus.sessions import TTL_MIN_ELECTIONS
 from microos._cluster.membership.health import health_of
 from microos._cluster.membership.roster import (
     MEMBERS,
@@ -36,9 +35,7 @@ from microos._storage.files import write_small
 from microos.errors import LimitError, MicroosError, StorageError
 from microos.gossip.members import GossipMember
 from microos.rpc.messages import LONG_POLL
-
-PRESENCE_TTL = 6.0
-"""Seconds after which a silent client is declared dead."""
+from microos.settings import DerivedTimeouts
 
 TIMEOUT = 2.0
 """Seconds to wait for a dial, an announcement, or the response to a long poll that is due."""
@@ -143,7 +140,7 @@ class UntrustedClient:
             is_alive = self._session is not None and not self._session.lost
             if command == self._announced and (is_alive or self._has_left):
                 return
-            ttl = max(PRESENCE_TTL, TTL_MIN_ELECTIONS * settings.raft.election_timeout_max)
+            ttl = DerivedTimeouts(settings.raft.election_timeout_max).presence_ttl
             deadline = self._clock.now() + TIMEOUT
             sessions = (await self._log.wait_joined(deadline)).sessions
             self._announced = None  # A timeout leaves the outcome unknown.
@@ -195,11 +192,12 @@ class UntrustedClient:
         machines = self._keys.members.values()
         registered = (m.address for m in machines if not (m.is_client or m.revoked))
         addresses = sorted({*self._seeds.addresses(), *members, *registered})
+        timeout = TIMEOUT * self._transport.links.timeouts.distance
         found: list[NodeId] = []
         problems: list[tuple[bool, str]] = []
 
         async def dial(address: Address) -> None:
-            result = await self._transport.links.dial(address, None, TIMEOUT)
+            result = await self._transport.links.dial(address, None, timeout)
             node_id = result.node_id
             if result.outcome == "ok" and node_id and registered_id(node_id) == node_id:
                 found.append(node_id)

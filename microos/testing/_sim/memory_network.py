@@ -140,6 +140,16 @@ class MemoryNetwork:
         """Return whether a packet is small enough for the path."""
         return not self.mtus or len(data) <= self.mtus.get((sender, receiver), len(data))
 
+    def drop_connections(self, sender: str, receiver: str, *, acknowledged: bool) -> None:
+        """Silently discard one direction of the open connections. New connections still work.
+
+        Args:
+            acknowledged: Whether the sender still receives TCP ACKs, as it would from a proxy.
+        """
+        for stream in self._hosts[sender].streams if sender in self._hosts else ():
+            if stream._out._to == receiver:
+                stream._out.drop(acknowledged=acknowledged)
+
     def host_at(self, address: Address) -> str | None:
         """Return the name of the host at an address, or None if there is no host."""
         return self._host_by_address.get(address) or self._host_by_ip.get(address.host)
@@ -540,19 +550,30 @@ class _Direction:
         self._buffer = bytearray()
         self._ended = False
         self._dead = False
+        self._is_dropped = False
+        self._is_swallowed = False
+        """Whether a proxy acknowledges the dropped segments."""
 
     # Sender.
 
     def push(self, data: bytes | None) -> None:
         """Send one segment; None marks the end of the stream."""
+        if self._is_swallowed:
+            return
         if data is not None:
             self.outstanding += len(data)
             assert self.outstanding <= WINDOW
         self._send(self._sent, data, 0, 0)
         self._sent += 1
 
+    def drop(self, *, acknowledged: bool) -> None:
+        """Never deliver another segment, not even a reset."""
+        self._is_dropped, self._is_swallowed = True, acknowledged
+
     def is_passable(self) -> bool:
         """Return whether a segment would reach an open socket within three transmissions."""
+        if self._is_dropped:
+            return self._is_swallowed
         if self._dead or self._sink.closed or self._sink.broken:
             return False
         return any(self._rules.segment(self._from, self._to) is not None for _ in range(3))
@@ -564,14 +585,15 @@ class _Direction:
     def signal_reset(self) -> None:
         """Reset the receiving end, if the route is open."""
         delay = self._rules.segment(self._from, self._to)
-        if delay is not None:
+        if delay is not None and not self._is_dropped:
             self._rules.after(delay, self._sink.reset)
 
     def _send(self, number: int, data: bytes | None, waited: int, retries: int) -> None:
-        if self._dead:
+        if self._dead or self._is_swallowed:
             return
         delay = self._rules.segment(self._from, self._to)
-        if delay is None or not self._source.host.hub.fits(self._from, self._to, data or b""):
+        fits = self._source.host.hub.fits(self._from, self._to, data or b"")
+        if delay is None or self._is_dropped or not fits:
             self._resend(number, data, waited, retries)
         else:
             self._rules.after(delay, lambda: self._arrive(number, data, waited, retries))

@@ -1,0 +1,506 @@
+"""Detects a silently dropped connection, and resumes its byte stream on a new one.
+
+A firewall or NAT can forget a connection, and a proxy can swallow it while still sending TCP ACKs.
+From one end, that is indistinguishable from a peer that is suspended, holds the GIL, or sits behind
+a slow network. When a probe goes unacknowledged, either end therefore dials a second connection
+beside the silent one, and the two ends compare their byte counts:
+
+    dialer                                          acceptor
+      Hello, ResumeRequest(sent, received) ───────▶ are bytes missing, with none arriving?
+                                           ◀─────── Hello, ResumeResponse(verdict, received)
+      `COMMIT`, offset, unacknowledged bytes … ───▶
+                                           ◀─────── offset, unacknowledged bytes …
+
+Each end keeps what it has sent until the peer acknowledges it, and the receiver skips whatever it
+already has. Replacing a connection thus never loses, repeats or reorders a frame, and the layers
+above don't notice it. Because a false alarm only costs a handshake, the timeouts can be much
+shorter than the shortest lease. Links and data connections both work this way.
+
+Silence alone never closes a connection. It is only given up if
+
+- the peer's host no longer acknowledges TCP data, meaning that the host is down or unreachable;
+- the peer responds, but has restarted or no longer has the connection; or
+- the replacement stalls at the same byte, which is the symptom of an MTU black hole.
+
+Source: the data-level acknowledgments and reinjection of Multipath TCP (RFC 8684, section 3.3).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from math import inf
+from typing import Protocol
+
+import trio
+
+from microos._base import limits
+from microos._base.callbacks import do_nothing
+from microos._base.clock import Clock, next_second
+from microos._base.types import Address, BootId, NodeId, RandomSource
+from microos._net.diagnostics import ConnectionReplaced, ConnectionStalled, LinkDiagnostic
+from microos._net.handshake import (
+    Bye,
+    HandshakeConnection,
+    Hello,
+    ResumeRequest,
+    ResumeResponse,
+    ResumeVerdict,
+    exchange_hellos,
+    link_frame,
+)
+from microos._net.network import ByteStream, Network
+from microos._net.tls_stream import TlsSessionFactory
+from microos.errors import RemoteProtocolError
+from microos.settings import DerivedTimeouts
+
+IDLE_BEFORE_PROBE = 10.0
+"""Seconds without an acknowledgment after which a connection is probed, even if it is idle."""
+
+PROBE_WAIT = 5.0
+"""Further seconds after which an unreachable host, or a stalled replacement, is given up."""
+
+LATE_TIMER = 1.0
+"""Timer delay, in seconds, above which we assume that our own process was paused.
+
+In that case, the peer's response may still be waiting unread in the socket.
+"""
+
+ACK_AFTER_BYTES = limits.MIB
+"""The receiver acknowledges this many bytes without waiting for a probe."""
+
+COMMIT = b"\x01"
+OFFSET_SIZE = 8
+
+CONNECTION_ERRORS = (
+    OSError,
+    RemoteProtocolError,
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+)
+
+
+class ReplayBuffer:
+    """A connection's byte counts and unacknowledged output. Only its own thread may modify it."""
+
+    def __init__(self, id: int, received: int, now: float) -> None:
+        self.id = id
+        """A random number that identifies the connection across replacements."""
+        self.sent = 0
+        self.acknowledged = 0
+        """The highest byte count that the peer has reported in a `LinkProbe` or `LinkAck`."""
+        self.received = received
+        self.received_at = self.acknowledged_at = now
+        self.ack_due = ACK_AFTER_BYTES
+        """The value of `received` at which an acknowledgment is due."""
+        self.start = 0
+        """The offset of the oldest byte that can still be replayed."""
+        self.is_switching = False
+        """Whether input must pass through `skip_replayed`."""
+        self._chunks: deque[bytes] = deque()
+        self._header = b""
+        self._skipped = 0
+        self._replaced: list[ByteStream] = []
+
+    def record(self, data: bytes) -> None:
+        """Keep data that is about to be written."""
+        self._chunks.append(data)
+        self.sent += len(data)
+        if self.sent - self.start > limits.REPLAY_BYTES:
+            self._trim(self.sent - limits.REPLAY_BYTES // 2)
+
+    def acknowledge(self, count: int) -> None:
+        """Process a byte count that the peer has just reported on the connection itself."""
+        if self.acknowledged < count <= self.sent:
+            self.acknowledged, self.acknowledged_at = count, self.received_at
+            self._trim(count)
+
+    def report(self) -> int:
+        """Return the byte count for an outgoing `LinkProbe` or `LinkAck`."""
+        self.ack_due = self.received + ACK_AFTER_BYTES
+        return self.received
+
+    def _trim(self, offset: int) -> None:
+        chunks = self._chunks
+        while chunks and self.start + len(chunks[0]) <= offset:
+            self.start += len(chunks.popleft())
+
+    def switch(self, old: ByteStream, peer_received: int) -> bytes:
+        """Return the first bytes to write on the stream that replaces `old`."""
+        self._trim(peer_received)
+        # Closing the old stream before the peer has switched too would look like a crash.
+        if len(self._replaced) >= limits.REPLACED_STREAMS_MAX:
+            self._replaced.pop(0).abort()
+        self._replaced.append(old)
+        self.is_switching, self._header, self._skipped = True, b"", 0
+        return b"".join((self.start.to_bytes(OFFSET_SIZE), *self._chunks))
+
+    def skip_replayed(self, data: bytes) -> bytes:
+        """Return the part of a new stream's input that hasn't been received before.
+
+        Raises:
+            RemoteProtocolError: If the peer's replay would leave a gap.
+        """
+        missing = OFFSET_SIZE - len(self._header)
+        self._header += data[:missing]
+        if len(self._header) < OFFSET_SIZE:
+            return b""
+        self.close()
+        repeated = self.received - int.from_bytes(self._header) - self._skipped
+        if repeated < 0:
+            raise RemoteProtocolError(f"the resumed stream lacks {-repeated} bytes")
+        self._skipped += len(data) - missing
+        self.is_switching = len(data) - missing < repeated
+        return data[missing + repeated :]
+
+    def close(self) -> None:
+        """Reset the streams that have been replaced."""
+        while self._replaced:
+            self._replaced.pop().abort()
+
+
+class ResumableConnection(Protocol):
+    """A link or a data connection. Its watchdog calls these methods in the node's thread."""
+
+    node_id: NodeId
+    boot: BootId
+    address: Address
+    stream: ByteStream
+    replay: ReplayBuffer
+
+    def send_probe(self) -> None: ...
+    def switch(self, stream: ByteStream, peer_received: int) -> None: ...
+    def abort(self) -> None: ...
+
+    async def catch_up(self) -> None:
+        """Wait until the thread that reads the connection has had a turn."""
+
+    def avoid(self) -> None:
+        """Send new traffic another way if possible, because no replacement could be dialed."""
+
+
+class LinkTable(Protocol):
+    """The part of `LinkManager` that watchdogs and data connections share."""
+
+    label: int
+    clock: Clock
+    random: RandomSource
+    network: Network
+    timeouts: DerivedTimeouts
+    tls_factory: TlsSessionFactory | None
+    is_registered: Callable[[bytes], bool] | None
+    counters: Counter[str]
+
+    @property
+    def me(self) -> Callable[[], Hello]: ...
+    @property
+    def address_of(self) -> Callable[[NodeId], Address | None]: ...
+    @property
+    def on_diagnostic(self) -> Callable[[LinkDiagnostic], None]: ...
+    def is_linked(self, node_id: NodeId, boot: BootId | None = None) -> bool: ...
+    def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
+
+
+@asynccontextmanager
+async def dial_beside_link(
+    links: LinkTable, node_id: NodeId, address: Address
+) -> AsyncIterator[tuple[HandshakeConnection, Hello]]:
+    """Open another authenticated connection to a node, and close it unless it is handed over.
+
+    Raises:
+        Exception: One of `CONNECTION_ERRORS`.
+    """
+    connection = HandshakeConnection(await links.network.dial(address))
+    try:
+        await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+        hello = await exchange_hellos(connection, links.label, links.me())
+        if (
+            isinstance(hello, Bye)
+            or hello.node_id != node_id
+            or links.rejection_reason(hello, connection)
+        ):
+            raise ConnectionRefusedError(f"{address} didn't accept a connection to {node_id}")
+        yield connection, hello
+    finally:
+        if not connection.is_handed_over:
+            connection.stream.abort()
+
+
+class Watchdogs:
+    """The watchdogs of all of a node's connections.
+
+    Args:
+        dial_timeout: Seconds allowed for dialing a replacement and agreeing to use it.
+    """
+
+    def __init__(self, links: LinkTable, dial_timeout: float) -> None:
+        self.links = links
+        self.dial_timeout = dial_timeout
+        self.all: dict[ConnectionWatchdog, None] = {}
+        self.nursery: trio.Nursery | None = None
+
+    async def run(self) -> None:
+        """Check every connection once per second, until cancelled."""
+        clock = self.links.clock
+        async with trio.open_nursery() as self.nursery:
+            try:
+                while True:
+                    await clock.sleep_until(due := next_second(clock.now()))
+                    now = clock.now()
+                    for watchdog in list(self.all):
+                        watchdog.check(now, was_paused=now > due + LATE_TIMER)
+            finally:
+                self.nursery = None
+
+    async def accept(
+        self, connection: HandshakeConnection, hello: Hello, request: ResumeRequest
+    ) -> bytes:
+        """Hand an authenticated connection to its watchdog, or return the frame that rejects it."""
+        wanted = hello.node_id, hello.boot, request.id
+        for watchdog in self.all:
+            each = watchdog.connection
+            if (each.node_id, each.boot, each.replay.id) == wanted:
+                return await watchdog.accept(connection, request)
+        return link_frame(ResumeResponse("unknown"))
+
+
+class ConnectionWatchdog:
+    """Probes one connection, and replaces it if it has been dropped.
+
+    Args:
+        idle_after: Seconds without an acknowledgment after which the connection is probed.
+    """
+
+    def __init__(
+        self,
+        watchdogs: Watchdogs,
+        connection: ResumableConnection,
+        idle_after: float = IDLE_BEFORE_PROBE,
+    ) -> None:
+        self.connection = connection
+        self.has_written = False
+        """Whether frames were written since the last probe, so that the next check sends one."""
+        self._watchdogs = watchdogs
+        self._links = watchdogs.links
+        self._clock = watchdogs.links.clock
+        self._replay = connection.replay
+        self._idle_after = idle_after
+        self._awaited: int | None = None
+        """The offset of the outstanding probe."""
+        self._opened_at = self._probed_at = self._clock.now()
+        self._round_trip = 0.0
+        self._attempts = 0
+        self._attempted_at = -inf
+        self._dial_at = inf
+        self._cancel_timer: Callable[[], None] = do_nothing
+        self._is_dialing = False
+        self._is_requesting = False
+        """Whether our own `ResumeRequest` is outstanding."""
+        self._accepted: HandshakeConnection | None = None
+        """The replacement that we have accepted, until the peer commits to it."""
+        self._generation = 0
+        self._stalls: set[tuple[str, int]] = set()
+        """The direction and offset of each stall that led to the last replacement we accepted."""
+        self._switched_at = -inf
+        watchdogs.all[self] = None
+
+    def stop(self) -> None:
+        """Stop watching, because the connection is closed or being closed."""
+        self._watchdogs.all.pop(self, None)
+        self._awaited = None
+        self._schedule_dial(inf)
+
+    # Probes.
+
+    def is_waiting(self) -> bool:
+        """Return whether a probe is outstanding, after taking note of any acknowledgment."""
+        if self._awaited is not None and self._replay.acknowledged > self._awaited:
+            if self._switched_at < self._probed_at:  # Otherwise, it includes the outage.
+                self._round_trip = self._replay.acknowledged_at - self._probed_at
+            self._awaited = None
+            self._schedule_dial(inf)
+        return self._awaited is not None
+
+    def probe(self, *, urgent: bool = False) -> None:
+        """Request an acknowledgment, and dial a replacement if it doesn't arrive in time.
+
+        Args:
+            urgent: Whether a lease or an election depends on the connection.
+        """
+        timeouts = self._links.timeouts
+        least = timeouts.urgent_probe if urgent else timeouts.routine_probe
+        wait = min(max(least, 2 * self._round_trip), 4 * least)
+        if self.is_waiting():
+            at = max(self._probed_at + wait, self._attempted_at + 8 * least)
+            if at < self._dial_at and not self._is_dialing:
+                self._schedule_dial(at)
+        elif self in self._watchdogs.all:
+            self._awaited, self._probed_at = self._replay.sent, self._clock.now()
+            self._attempts, self._attempted_at, self.has_written = 0, -inf, False
+            self._schedule_dial(self._probed_at + wait)
+            self.connection.send_probe()
+
+    def check(self, now: float, *, was_paused: bool) -> None:
+        """Probe a connection that was used or has been idle, and give up an unreachable host."""
+        if not self.is_waiting():
+            if self.has_written or now >= self._replay.acknowledged_at + self._idle_after:
+                self.probe()
+        elif was_paused:
+            self._probed_at = now
+        elif self._give_up_at() < now + 1.0:
+            self._clock.call_at(self._give_up_at(), self._abort_if_unreachable)
+
+    def _give_up_at(self) -> float:
+        # The idle probe is sent up to a second late, because checks run on the full second.
+        silent_since = max(self._replay.received_at + IDLE_BEFORE_PROBE, self._probed_at - 1.0)
+        return silent_since + PROBE_WAIT
+
+    def _abort_if_unreachable(self) -> None:
+        is_due = self.is_waiting() and self._clock.now() >= self._give_up_at() - 0.001
+        if is_due and self.connection.stream.is_stalled():
+            self.connection.abort()
+
+    # Dialing a replacement.
+
+    def _schedule_dial(self, at: float) -> None:
+        self._cancel_timer()
+        self._dial_at = at
+        self._cancel_timer = do_nothing if at == inf else self._clock.call_at(at, self._start_dial)
+
+    def _start_dial(self) -> None:
+        nursery = self._watchdogs.nursery
+        if self.is_waiting() and nursery is not None and not self._is_dialing:
+            self._is_dialing = True
+            nursery.start_soon(self._dial)
+
+    async def _dial(self) -> None:
+        connection, is_reachable = self.connection, True
+        address = self._links.address_of(connection.node_id) or connection.address
+        deadline = self._clock.now() + self._watchdogs.dial_timeout
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+            await connection.catch_up()
+            if self.is_waiting():
+                is_reachable = False
+                self._links.counters["links.replacements_dialed"] += 1
+                async with dial_beside_link(self._links, connection.node_id, address) as dialed:
+                    is_reachable = True
+                    await self._request(*dialed)
+        self._is_dialing = self._is_requesting = False
+        if not self.is_waiting():
+            return
+        if not is_reachable:
+            connection.avoid()
+        self._attempts, self._attempted_at = min(self._attempts + 1, 10), self._clock.now()
+        backoff = self._links.timeouts.urgent_probe * 2**self._attempts
+        self._schedule_dial(self._attempted_at + min(backoff, PROBE_WAIT))
+
+    async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
+        """Ask the peer whether to continue on a new connection, and act on its verdict."""
+        replay, generation = self._replay, self._generation
+        if not self.is_waiting() or self._accepted is not None:
+            return
+        if hello.boot != self.connection.boot:
+            self.connection.abort()
+            return
+        self._is_requesting = True
+        request = ResumeRequest(
+            replay.id, generation, replay.start, replay.sent, replay.received, self._is_receiving()
+        )
+        await new.stream.send_all(link_frame(request))
+        response = await new.message()
+        if not isinstance(response, ResumeResponse) or generation != self._generation:
+            return
+        if response.verdict == "resume":
+            new.stream.send_nowait(COMMIT)
+            self._switch(new, response.received)
+        elif response.verdict == "stalled":
+            self._abort_stalled()
+        elif response.verdict == "unknown" and self._accepted is None and not self._is_receiving():
+            # The peer doesn't know a new link either until its `UseLink` has arrived.
+            age = self._clock.now() - self._opened_at
+            if replay.received or age > 2 * self._watchdogs.dial_timeout:
+                self.connection.abort()
+
+    # Accepting a replacement.
+
+    async def accept(self, new: HandshakeConnection, request: ResumeRequest) -> bytes:
+        """Take over a new connection, or return the frame that rejects it."""
+        verdict: ResumeVerdict = "wait"
+        with self._clock.timeout_at(self._clock.now() + self._watchdogs.dial_timeout / 2):
+            await self.connection.catch_up()
+            verdict = self._verdict(request)
+        response = link_frame(ResumeResponse(verdict, self._replay.received))
+        if verdict == "stalled":
+            self._abort_stalled()
+        if verdict != "resume" or self._watchdogs.nursery is None:
+            return response
+        if self._accepted is not None:
+            self._accepted.stream.abort()
+        self._accepted, new.is_handed_over = new, True
+        self._watchdogs.nursery.start_soon(self._await_commit, new, response, request)
+        return b""
+
+    def _verdict(self, request: ResumeRequest) -> ResumeVerdict:
+        is_current = request.generation == self._generation
+        # If both ends have asked, the request of the lower boot ID wins.
+        if self._is_requesting and (self._links.me().boot < self.connection.boot or not is_current):
+            return "wait"
+        if not is_current:
+            return "unknown" if self._accepted is None else "wait"
+        if request.start > self._replay.received or self._replay.start > request.received:
+            return "unknown" if self._find_stalls(request) else "wait"
+        stalls = self._find_stalls(request)
+        if stalls & self._stalls:
+            return "stalled" if self._clock.now() >= self._switched_at + PROBE_WAIT else "wait"
+        return "resume" if stalls else "wait"
+
+    def _find_stalls(self, request: ResumeRequest) -> set[tuple[str, int]]:
+        """Return the directions in which bytes are missing and none have arrived recently."""
+        stalls = set()
+        if self._replay.received < request.sent and not self._is_receiving():
+            stalls.add(("in", self._replay.received))
+        if request.received < self._replay.sent and not request.is_receiving:
+            stalls.add(("out", request.received))
+        return stalls
+
+    async def _await_commit(
+        self, new: HandshakeConnection, response: bytes, request: ResumeRequest
+    ) -> None:
+        stalls, is_committed = self._find_stalls(request), False
+        try:
+            deadline = self._clock.now() + 2 * PROBE_WAIT
+            with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+                await new.stream.send_all(response)
+                is_committed = await new.stream.receive_some(len(COMMIT)) == COMMIT
+        finally:
+            if self._accepted is new:
+                self._accepted = None
+            if not is_committed or request.generation != self._generation:
+                is_committed = False
+                new.stream.abort()
+        if is_committed:
+            self._stalls = stalls
+            self._switch(new, request.received)
+
+    # Shared by both ends.
+
+    def _is_receiving(self) -> bool:
+        return self._clock.now() < self._replay.received_at + self._links.timeouts.urgent_probe
+
+    def _switch(self, new: HandshakeConnection, peer_received: int) -> None:
+        new.is_handed_over = True
+        self._generation += 1
+        self._switched_at = self._clock.now()
+        self.connection.switch(new.stream, peer_received)
+        self._links.counters["links.replaced"] += 1
+        self._links.on_diagnostic(
+            ConnectionReplaced(self.connection.node_id, self.connection.address)
+        )
+
+    def _abort_stalled(self) -> None:
+        self.connection.abort()
+        self._links.counters["links.stalled"] += 1
+        self._links.on_diagnostic(
+            ConnectionStalled(self.connection.node_id, self.connection.address)
+        )

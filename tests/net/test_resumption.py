@@ -1,0 +1,120 @@
+"""Links that a middlebox silently drops, and links that only look dropped."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from microos._base import limits
+from microos._net.diagnostics import ConnectionStalled
+from microos._net.wire import Channel
+from tests.net.nodes import Node, Simulation, until
+
+
+async def linked(sim: Simulation) -> tuple[Node, Node]:
+    a, b = await sim.node("a", 1), await sim.node("b", 2)
+    await a.links.dial(b.address, b.node, 1.0)
+    await until(lambda: bool(b.ups))
+    return a, b
+
+
+@pytest.mark.parametrize("unable_to_dial", [("a", "b"), ("b", "a"), ("", "")])
+@pytest.mark.seeds(2)
+async def test_every_frame_arrives_once_and_in_order_however_often_the_link_is_dropped(
+    sim: Simulation, autojump_clock: MockClock, unable_to_dial: tuple[str, str], seed: int
+) -> None:
+    chance = random.Random(seed)
+    a, b = await linked(sim)
+    sim.network.rejected.add(unable_to_dial)
+    sent = []
+
+    for _ in range(6):
+        for sender, receiver in chance.choice((["ab"], ["ba"], ["ab", "ba"])):
+            sim.network.drop_connections(sender, receiver, acknowledged=chance.random() < 0.5)
+        for _ in range(8):
+            sent.append(chance.randbytes(chance.choice((1, 100, 70_000))))
+            assert a.links.send(b.node, Channel.SESSION, sent[-1])
+            assert b.links.send(a.node, Channel.SESSION, sent[-1])
+            await trio.sleep(chance.random() / 10)
+    await trio.sleep(3.0)
+
+    assert a.bodies == b.bodies == sent
+    assert a.losses == b.losses == []
+    assert a.count("replaced") == b.count("replaced") >= 3
+    assert [len(node.network.streams) for node in (a, b)] == [1, 1]  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("direction", ["ab", "ba"])
+async def test_an_idle_link_is_replaced_even_if_only_one_direction_is_dropped(
+    sim: Simulation, autojump_clock: MockClock, direction: str
+) -> None:
+    a, b = await linked(sim)
+    sim.network.rejected.add(("b", "a"))
+
+    sim.network.drop_connections(direction[0], direction[1], acknowledged=True)
+    await trio.sleep(30.0)
+
+    assert a.count("replaced") == 1
+    assert a.losses == b.losses == []
+
+
+async def test_a_slow_link_with_a_full_send_queue_is_not_replaced(
+    sim: Simulation, autojump_clock: MockClock
+) -> None:
+    a, b = await linked(sim)
+    [link] = b.open_links
+    receive_some = link.stream.receive_some
+
+    async def receive_slowly(size: int) -> bytes:
+        await trio.sleep(0.05)
+        return await receive_some(4096)
+
+    link.stream.receive_some = receive_slowly  # type: ignore[method-assign, assignment]
+    a.links.send(b.node, Channel.SESSION, bytes(500_000))
+    await trio.sleep(0.01)
+    a.links.send(b.node, Channel.SESSION, b"last")
+    await until(lambda: len(b.bodies) == 2, timeout=20.0)
+
+    assert a.count("replacements_dialed") > 0
+    assert a.count("replaced") == 0
+
+
+@pytest.mark.parametrize("direction", ["ab", "ba"])
+async def test_an_mtu_black_hole_is_reported_and_does_not_block_later_frames(
+    sim: Simulation, autojump_clock: MockClock, direction: str
+) -> None:
+    a, b = await linked(sim)
+    sender, receiver = (a, b) if direction == "ab" else (b, a)
+    sim.network.rejected.add(("b", "a"))
+    sim.network.mtus[direction[0], direction[1]] = 4000
+
+    sender.send(receiver, bytes(10_000))
+    a.send(b)
+    with trio.fail_after(14.0):
+        while not (a.losses and b.losses):  # noqa: ASYNC110 - virtual time
+            await trio.sleep(0.5)
+
+    for node in (a, b):
+        assert any(isinstance(each, ConnectionStalled) for each in node.diagnostics)
+    a.send(b, b"small")
+    await until(lambda: b"small" in b.bodies)
+
+
+async def test_a_link_that_has_discarded_unacknowledged_output_is_closed_instead_of_resumed(
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "REPLAY_BYTES", 10_000)
+    a, b = await linked(sim)
+    sim.network.drop_connections("a", "b", acknowledged=True)
+
+    for _ in range(30):
+        a.send(b, bytes(1000))
+        await trio.sleep(0.001)
+    [link] = a.open_links
+    assert link.replay.sent - link.replay.start <= 10_000
+    await until(lambda: bool(a.losses))
+
+    assert b.bodies == []
