@@ -77,7 +77,7 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Doctor
             if path.tcp.outcome != "ok":
                 blocked.add((prober, path.name))
             by_target[path.name, path.address][prober] = path
-            if path.tcp.source:
+            if path.tcp.source not in ("", path.address.host):  # The same host sees no NAT.
                 sources[prober][path.name] = path.tcp.source
             if path.seen_from:
                 sources[path.name][prober] = path.seen_from

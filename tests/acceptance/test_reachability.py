@@ -169,10 +169,10 @@ def test_a_node_with_an_unroutable_address_says_so_once(role: str) -> None:
     run(scenario, SETTINGS if role == "untrusted" else SHARED_SECRET)
 
 
-def test_a_seed_that_cannot_bootstrap_because_of_its_address_says_so() -> None:
+def test_an_unroutable_address_is_reported_before_the_node_has_a_cluster() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(2):
-            cluster.start(number, advertise=f"192.168.7.{number + 1}:7946")
+            cluster.start(number, advertise=f"192.168.7.{number + 1}:7946", bootstrap="join")
         await cluster.sleep(15.0)
 
         assert sorted(number for number, _ in reported(cluster)) == [0, 1]
