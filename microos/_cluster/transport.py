@@ -209,7 +209,7 @@ class NodeTransport:
             objection := self._registered.rejection_reason(hello, certified_key)
         ):
             self._counters[f"admission.{objection}"] += 1
-            self.links.report_foreign(hello.address, objection)
+            self.links.reports.foreign(hello.address, objection)
             return objection
         if is_untrusted(hello.node_id):
             # A client can invent any number of node IDs, and would use up the members' links.

@@ -1,8 +1,22 @@
 """Diagnostic events about links, and the result of a dial."""
 
+from collections import Counter, deque
+from collections.abc import Callable
+
 import msgspec
 
+from microos._base import limits
+from microos._base.clock import Clock
 from microos._base.types import Address, BootId, NodeId
+
+FOREIGN_INTERVAL = 60.0
+"""Minimum seconds between reports of foreign traffic from one host. Counters aren't affected."""
+
+SOURCES_MAX = 16
+"""Maximum number of source hosts reported per `FOREIGN_INTERVAL`.
+
+UDP source addresses can be spoofed, so without this limit an attacker could flood the logs.
+"""
 
 
 class LinkUp(msgspec.Struct, frozen=True):
@@ -118,3 +132,47 @@ class DialResult(msgspec.Struct, frozen=True):
     node_id: NodeId | None = None
     """The node that responded."""
     boot: BootId | None = None
+
+
+class RejectionReporter:
+    """Counts the traffic that a node turns away, and reports it without flooding the log."""
+
+    def __init__(
+        self, clock: Clock, counters: Counter[str], emit: Callable[[LinkDiagnostic], None]
+    ) -> None:
+        self._clock = clock
+        self._counters = counters
+        self._emit = emit
+        self._sources: dict[str, float] = {}
+        self._exhausted_until = 0.0
+        """File descriptor exhaustion isn't reported again before this time."""
+        self.unauthenticated: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
+        """The time, host and kind of the latest handshakes with a wrong secret or label."""
+
+    def foreign_connection(self, source: Address, what: str) -> None:
+        """Count a foreign connection, and report it at most once a minute per source."""
+        self._counters[f"links.{what}"] += 1
+        if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
+            self.unauthenticated.append((self._clock.now(), source.host, what))
+        self.foreign(source, what)
+
+    def foreign(self, source: Address, what: str) -> None:
+        """Emit a rate-limited `ForeignTraffic` event for a connection or datagram."""
+        now = self._clock.now()
+        self._sources = {host: end for host, end in self._sources.items() if now < end}
+        if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
+            return
+        self._sources[source.host] = now + FOREIGN_INTERVAL
+        self._emit(ForeignTraffic(source, what))
+
+    def files_exhausted(self) -> None:
+        """Count a connection rejected for lack of file descriptors; reports are rate-limited."""
+        self._counters["links.refused"] += 1
+        now = self._clock.now()
+        if now >= self._exhausted_until:
+            self._exhausted_until = now + FOREIGN_INTERVAL
+            self._emit(FilesExhausted())
+
+    def check(self) -> None:
+        """Assert all invariants."""
+        assert len(self._sources) <= SOURCES_MAX

@@ -20,7 +20,7 @@ can't lock out other hosts.
 from __future__ import annotations
 
 import errno
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 
@@ -35,11 +35,10 @@ from microos._net.diagnostics import (
     DialFailed,
     DialResult,
     DuplicateNodeId,
-    FilesExhausted,
-    ForeignTraffic,
     LinkDiagnostic,
     LinkLost,
     LinkUp,
+    RejectionReporter,
 )
 from microos._net.handshake import (
     Bye,
@@ -86,15 +85,6 @@ HTTP_TIMEOUT = 0.1
 
 ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
-
-FOREIGN_INTERVAL = 60.0
-"""Minimum seconds between reports of foreign traffic from one host. Counters aren't affected."""
-
-SOURCES_MAX = 16
-"""Maximum number of source hosts reported per `FOREIGN_INTERVAL`.
-
-UDP source addresses can be spoofed, so without this limit an attacker could flood the logs.
-"""
 
 
 @dataclass(eq=False, repr=False)
@@ -154,12 +144,8 @@ class LinkManager:
         self._dialing = 0
         self._leaving = False
         self._ended = trio.Event()
-        self._sources: dict[str, float] = {}
-        self._exhausted_until = 0.0
-        """File descriptor exhaustion isn't reported again before this time."""
         self.counters: Counter[str] = Counter()
-        self.unauthenticated: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
-        """The time, host and kind of the latest handshakes with a wrong secret or label."""
+        self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self._watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
         self.data = DataConnections(self._watchdogs)
 
@@ -349,7 +335,7 @@ class LinkManager:
                 return
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    self._report_exhausted()
+                    self.reports.files_exhausted()
                     if self._handshakes:
                         self._drop_handshake()  # Free a file descriptor for the next connection.
                         continue
@@ -411,20 +397,20 @@ class LinkManager:
                 if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_PROBE)):
                     link, reply = await self._respond_to_hello(connection)
             except WrongClusterError:
-                self._foreign(source, "wrong_cluster")
+                self.reports.foreign_connection(source, "wrong_cluster")
                 reply = wire.pack_preface(self.label) + link_frame(Bye("cluster"))
             except DecryptionError as error:
-                self._foreign(source, error.reason)
+                self.reports.foreign_connection(source, error.reason)
                 rejected = True  # On a TLS connection, an alert has already been sent.
                 if error.reason == "plain":
                     reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
             except RemoteProtocolError:
                 what = describe_foreign(head)
-                self._foreign(source, what)
+                self.reports.foreign_connection(source, what)
                 if what == "http":
                     reply, wait = wire.HTTP_RESPONSE, HTTP_TIMEOUT
         if scope.cancelled_caught:
-            self._foreign(source, "silent")
+            self.reports.foreign_connection(source, "silent")
         elif link is not None:
             self._handshakes.pop(connection, None)
             await self._serve(link)
@@ -538,15 +524,15 @@ class LinkManager:
             is_kept = self._nursery is not None
             return self._decide(connection, response, node_id)
         except TlsError:
-            self._foreign(address, "unauthenticated")
+            self.reports.foreign_connection(address, "unauthenticated")
             return DialResult("rejected:unauthenticated")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return DialResult("reset")
         except WrongClusterError:
-            self._foreign(address, "wrong_cluster")
+            self.reports.foreign_connection(address, "wrong_cluster")
             return DialResult("rejected:cluster")
         except DecryptionError as error:
-            self._foreign(address, error.reason)
+            self.reports.foreign_connection(address, error.reason)
             if self._nursery is not None:
                 # Close gracefully, because a TCP reset could prevent the peer from reading the TLS
                 # alert.
@@ -554,7 +540,7 @@ class LinkManager:
                 self._nursery.start_soon(self._close_outbound, connection, b"")
             return DialResult(f"rejected:{error.reason}")
         except RemoteProtocolError:
-            self._foreign(address, "foreign")
+            self.reports.foreign_connection(address, "foreign")
             return DialResult("rejected:foreign")
         except Exception as error:
             self._report_error(error)
@@ -602,13 +588,13 @@ class LinkManager:
         """Return the reason to reject a `Hello`, or "" to accept it."""
         me = self.me()
         if hello.label != me.label:
-            self._foreign(connection.stream.peer, "wrong_cluster")
+            self.reports.foreign_connection(connection.stream.peer, "wrong_cluster")
             rejection = "cluster"
         elif connection.certified_node is not None and (
             connection.certified_node != hello.node_id
             or not (self.is_registered or hello.service in ("", connection.certified_service))
         ):
-            self._foreign(connection.stream.peer, "unauthenticated")
+            self.reports.foreign_connection(connection.stream.peer, "unauthenticated")
             rejection = "identity"
         elif hello.node_id == me.node_id:
             rejection = self.admit(hello, connection.certified_key) or "self"
@@ -704,7 +690,7 @@ class LinkManager:
             self.on_calls(link.node_id, link.boot, bodies)
 
     def _malformed(self, link: PeerLink) -> None:
-        self._foreign(link.stream.peer, "malformed")
+        self.reports.foreign_connection(link.stream.peer, "malformed")
         self._link_ended(link)
 
     def _link_ended(self, link: PeerLink) -> None:
@@ -754,30 +740,6 @@ class LinkManager:
 
     # Errors.
 
-    def _foreign(self, source: Address, what: str) -> None:
-        """Count foreign traffic, and report it at most once a minute per source."""
-        self.counters[f"links.{what}"] += 1
-        if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
-            self.unauthenticated.append((self.clock.now(), source.host, what))
-        self.report_foreign(source, what)
-
-    def report_foreign(self, source: Address, what: str) -> None:
-        """Emit a rate-limited `ForeignTraffic` event for a connection or datagram."""
-        now = self.clock.now()
-        self._sources = {host: end for host, end in self._sources.items() if now < end}
-        if source.host in self._sources or len(self._sources) >= SOURCES_MAX:
-            return
-        self._sources[source.host] = now + FOREIGN_INTERVAL
-        self.on_diagnostic(ForeignTraffic(source, what))
-
-    def _report_exhausted(self) -> None:
-        """Count a connection rejected for lack of file descriptors; reports are rate-limited."""
-        self.counters["links.refused"] += 1
-        now = self.clock.now()
-        if now >= self._exhausted_until:
-            self._exhausted_until = now + FOREIGN_INTERVAL
-            self.on_diagnostic(FilesExhausted())
-
     def _report_error(self, error: Exception) -> None:
         self.counters["links.failures"] += 1
         self.on_error("links", error)
@@ -786,7 +748,7 @@ class LinkManager:
         """Assert all invariants."""
         assert len(self._open) <= limits.LINKS_MAX
         assert len(self._peers) <= 3 * limits.LINKS_MAX
-        assert len(self._sources) <= SOURCES_MAX
+        self.reports.check()
         assert len(self._handshakes) <= limits.HANDSHAKES_MAX
         assert self._handshakes.keys() <= self._open.keys()
         for node_id, peer in self._peers.items():

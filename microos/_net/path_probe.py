@@ -139,4 +139,4 @@ async def serve_probe(
             response = PathResponse(source, outcome, request.padding)
             await connection.send_and_close(link_frame(response))
     except RemoteProtocolError:
-        links.report_foreign(connection.stream.peer, "malformed")
+        links.reports.foreign(connection.stream.peer, "malformed")

@@ -54,7 +54,8 @@ class Peer:
         """Add a new connection, resolving duplicates as described in the module docstring.
 
         Returns:
-            The previous link if it was reset because the peer has restarted, and None otherwise.
+            The previous link if the peer has lost it or has restarted, and None otherwise. The
+            calls on that link must fail, because the peer will never respond to them.
         """
         old, spare = self.link, self.spare
         if old is None:
@@ -69,6 +70,7 @@ class Peer:
         elif old.inbound == link.inbound:
             self._use(link)
             old.retire()
+            return old
         elif link.dialer < old.dialer:
             self._use(link)
             if old.inbound:

@@ -448,9 +448,11 @@ class ConnectionWatchdog:
             return "wait"
         if not is_current:
             return "unknown" if self._accepted is None else "wait"
-        if request.start > self._replay.received or self._replay.start > request.received:
-            return "unknown" if self._find_stalls(request) else "wait"
         stalls = self._find_stalls(request)
+        has_gap = request.start > self._replay.received or self._replay.start > request.received
+        if stalls and has_gap:
+            self.connection.abort()
+            return "unknown"
         if stalls & self._stalls:
             return "stalled" if self._clock.now() >= self._switched_at + PROBE_WAIT else "wait"
         return "resume" if stalls else "wait"

@@ -244,7 +244,9 @@ class ReachabilityProber:
     def _unauthenticated(self) -> tuple[tuple[str, str], ...]:
         """Return the hosts that fail to authenticate as regularly as a node retries its seeds."""
         interval, now = self._kernel.settings.gossip.reconnect_interval, self._clock.now()
-        failures = [(now - time, (host, what)) for time, host, what in self._links.unauthenticated]
+        failures = [
+            (now - time, (host, what)) for time, host, what in self._links.reports.unauthenticated
+        ]
         counts = Counter(key for age, key in failures if age < 2 * ATTEMPTS_MIN * interval)
         ongoing = {key for age, key in failures if age < 2 * interval}
         return tuple(key for key in sorted(ongoing) if counts[key] >= ATTEMPTS_MIN)

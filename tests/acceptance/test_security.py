@@ -15,8 +15,7 @@ import trio
 from microos._admin.client import ControlClient
 from microos._base import limits
 from microos._base.types import Address, parse_address
-from microos._net.diagnostics import ForeignTraffic
-from microos._net.links import FOREIGN_INTERVAL
+from microos._net.diagnostics import FOREIGN_INTERVAL, ForeignTraffic
 from microos._net.wire import Datagram
 from microos._security.keyring import format_key
 from microos.errors import SettingsError, UnauthorizedError

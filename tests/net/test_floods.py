@@ -11,8 +11,8 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.types import Address
-from microos._net.diagnostics import FilesExhausted
-from microos._net.links import ACCEPT_BACKOFF, FOREIGN_INTERVAL, SOURCES_MAX
+from microos._net.diagnostics import FOREIGN_INTERVAL, SOURCES_MAX, FilesExhausted
+from microos._net.links import ACCEPT_BACKOFF
 from microos._net.network import ByteStream
 from tests.net.nodes import Simulation, until
 
@@ -61,7 +61,7 @@ async def test_foreign_data_from_many_addresses_is_reported_a_few_times(
 
     for minute in (1, 2):
         for number in range(5000):
-            node.links.report_foreign(Address(f"10.1.{number >> 8}.{number & 255}", 7), "forged")
+            node.links.reports.foreign(Address(f"10.1.{number >> 8}.{number & 255}", 7), "forged")
         assert len(node.foreign) == minute * SOURCES_MAX
         await trio.sleep(FOREIGN_INTERVAL)
 

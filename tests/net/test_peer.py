@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import wire
-from microos._net.diagnostics import LinkUp
+from microos._net.diagnostics import LinkLost, LinkUp
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -194,4 +194,4 @@ async def test_second_connection_of_one_side_replaces_the_first(
 
     assert await received(second) == [b"over the second"]
     assert await received(first) == []
-    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp, LinkLost, LinkUp]

@@ -15,6 +15,7 @@ from microos._base.clock import SystemClock
 from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._net import certificates, wire
+from microos._net.diagnostics import FOREIGN_INTERVAL
 from microos._net.handshake import (
     Bye,
     HandshakeConnection,
@@ -23,7 +24,7 @@ from microos._net.handshake import (
     exchange_hellos,
     link_frame,
 )
-from microos._net.links import FOREIGN_INTERVAL, HANDSHAKE_TIMEOUT
+from microos._net.links import HANDSHAKE_TIMEOUT
 from microos._net.network import LOCAL, ByteStream
 from microos._net.tls import TlsContext
 from microos._net.wire import Channel

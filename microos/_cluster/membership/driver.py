@@ -193,7 +193,7 @@ class GossipDriver:
 
     def _drop(self, source: Address, what: str) -> None:
         self.runtime.counters[f"datagrams.{what}"] += 1
-        self.links.report_foreign(source, what)
+        self.links.reports.foreign(source, what)
 
     def receive(self, body: bytes, node_id: NodeId, boot: BootId, address: Address) -> None:
         """Handle a gossip frame from a link.
