@@ -44,6 +44,10 @@ CAUSES = {
         "a hung process, or a path MTU too small for the handshake: connections open, then stall",
         f"restart the node if it is stuck; otherwise, {_CORRECT_MTU}",
     ),
+    "slow": (
+        "high latency or an overloaded host: connections work, but the probe ran out of time",
+        "check the round-trip time and the load of both hosts, and run `microos doctor` again",
+    ),
     "udp_mtu": (
         "the path MTU: small datagrams pass, but large ones are lost",
         "raise the MTU of the path to at least 1280, or lower `gossip.datagram_size`",
@@ -101,7 +105,7 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Doctor
                 f"{format_names(probers)} cannot reach {target} at {address} "
                 f"({protocol} port {address.port}{seen})"
             )
-            pairs[cause].append((is_broken and protocol == "TCP", pair))
+            pairs[cause].append((is_broken and protocol == "TCP" and cause != "slow", pair))
 
     for cause, (description, remedy) in CAUSES.items():
         if found := sorted(pairs[cause], key=lambda pair: not pair[0]):

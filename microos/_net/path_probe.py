@@ -44,13 +44,23 @@ SERVE_TIMEOUT = 5.0
 """Seconds for which the target keeps a probe's connection open."""
 
 ProbeOutcome = Literal[
-    "ok", "dropped", "refused", "unroutable", "reset", "stalled", "mtu", "secret", "other_node"
+    "ok",
+    "dropped",
+    "refused",
+    "unroutable",
+    "reset",
+    "stalled",
+    "mtu",
+    "slow",
+    "secret",
+    "other_node",
 ]
 """How a probe ended.
 
 - `dropped`, `refused`, `unroutable`: the TCP handshake timed out, was refused, or had no route.
 - `reset`, `stalled`: the connection was closed, or went silent, during the handshake.
 - `mtu`: small frames passed, but a large one didn't.
+- `slow`: the small frames took so long that too little time was left for the large one.
 - `secret`: authentication failed.
 - `other_node`: something other than the expected node responded.
 """
@@ -76,10 +86,10 @@ async def probe_tcp(
     timeout: float,
 ) -> TcpProbe:
     """Probe an address, at which `node_id` is expected to listen unless it is None."""
-    connection = None
+    connection, started_at = None, links.clock.now()
     outcome: ProbeOutcome = "dropped"  # Always what a timeout would mean at the current step.
     try:
-        with links.clock.timeout_at(links.clock.now() + timeout):
+        with links.clock.timeout_at(started_at + timeout):
             connection = HandshakeConnection(await links.network.dial(address))
             outcome = "stalled"
             await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
@@ -88,7 +98,8 @@ async def probe_tcp(
                 return TcpProbe("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
             if node_id not in (None, hello.node_id) or links.rejection_reason(hello, connection):
                 return TcpProbe("other_node")
-            outcome = "mtu" if request.padding else "stalled"
+            if request.padding:
+                outcome = "mtu" if links.clock.now() - started_at < timeout / 2 else "slow"
             await connection.stream.send_all(link_frame(request))
             response = await connection.message()
             if not isinstance(response, PathResponse):
