@@ -243,6 +243,12 @@ class RaftSettings(Section, frozen=True, kw_only=True):
     followers can catch up. A follower that falls further behind receives the snapshot instead.
     """
 
+    catch_up_bytes: _Size = 128 * 1024 * 1024
+    """The number of bytes of the Raft log to retain in memory for a node that is catching up. This
+    must hold everything that is written while the node receives its snapshot, or the node needs
+    another one. The memory is released once the node has caught up or has stopped responding.
+    """
+
     voters: int = 0
     """The number of voters: 1, 3 or 5. Set to 0 to choose automatically: 3 voters once the cluster
     reaches three nodes, and 5 voters once it reaches five.

@@ -123,6 +123,8 @@ class NodeReadiness:
                 return group.reason()
             if is_ready and group.leader:
                 return ""
+            if isinstance(group, ClientGroup) and group.stream.is_receiving:
+                return group.reason()
         problems = self._seed_problems()
         if self.unreachable and not is_ready:
             problems.insert(0, self.unreachable)

@@ -14,6 +14,7 @@ concurrently, at least one of them hands its chunks over to a third node.
 """
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import inf
@@ -27,6 +28,7 @@ from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId
+from microos._base.window import TransferWindow
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.peer import DeferredResponder
 from microos._cluster.diagnostics import NodeReady
@@ -41,18 +43,24 @@ from microos.event._machine import ClosedChunk, EventMachine
 from microos.gossip.members import GossipMember, MemberState
 
 CHUNK = "microos.event.chunk"
-"""The endpoint that returns the contents of a chunk file."""
+"""The endpoint that returns the part of a chunk file that a `ChunkRange` selects."""
 
 HOLDINGS = "microos.event.holdings"
 """The endpoint that returns a node's `ChunkInventory`."""
 
 CHUNK_TIMEOUT = 10.0
-"""Seconds to wait for one chunk."""
+"""Seconds to wait for one part of a chunk."""
 
 INVENTORY_TIMEOUT = 2.0
 """Seconds to wait for a node's `ChunkInventory`."""
 
 CONCURRENT_FETCHES = 4
+
+WINDOW_MAX = 8 * limits.MIB
+"""The maximum number of bytes requested from one node at a time. A slow link gets far fewer."""
+
+SERVED_MAX = 16
+"""The number of partly sent chunks to keep in memory, so that each is read only once."""
 
 FETCH_BACKOFF = Backoff(0.25, CHUNK_TIMEOUT)
 """The backoff to apply after a round in which no chunks were fetched."""
@@ -68,6 +76,14 @@ REPLICAS = 3
 
 UNREACHABLE_AFTER = 60.0
 """Seconds without progress after which an unresponsive peer no longer blocks readiness."""
+
+
+class ChunkRange(msgspec.Struct, frozen=True, array_like=True):
+    """Requests `size` bytes of a chunk file. The response is shorter at the end of the file."""
+
+    file: str
+    offset: Annotated[int, msgspec.Meta(ge=0)]
+    size: Annotated[int, msgspec.Meta(ge=1)]
 
 
 class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
@@ -104,7 +120,7 @@ class EventsUnavailable(msgspec.Struct, frozen=True):
 
 
 _decode_inventory: Decoder[ChunkInventory] = Decoder(ChunkInventory)
-_decode_name: Decoder[str] = Decoder(str)
+_decode_range: Decoder[ChunkRange] = Decoder(ChunkRange)
 
 
 class ChunkReplication:
@@ -128,6 +144,11 @@ class ChunkReplication:
         self._unresponsive: set[NodeId] = set()
         self._catching_up: dict[NodeId, tuple[int, int]] = {}
         """The highest `ChunkInventory.progress` that each recipient reported while catching up."""
+        self._fetched: Counter[NodeId] = Counter()
+        """The number of distinct bytes that each node has fetched during the handover."""
+        self._fetched_ends: dict[tuple[NodeId, str], int] = {}
+        self._windows: dict[NodeId, TransferWindow] = {}
+        self._served: dict[str, bytes] = {}
         store.on_damage = self.wake
         kernel.calls.serve(CHUNK, self._send_chunk, while_draining=True)
         kernel.calls.serve_inline(HOLDINGS, self._send_inventory)
@@ -283,14 +304,28 @@ class ChunkReplication:
         return None
 
     async def _fetch_from(self, node_id: NodeId, closed: ClosedChunk) -> bytes | None:
-        deadline = self._clock.now() + CHUNK_TIMEOUT
-        try:
-            response = await self._kernel.calls.attempt(
-                node_id, CHUNK, encode(closed.file), deadline
-            )
-        except MicroosError:
-            return None
-        return response.body if xxh3(response.body) == closed.digest else None
+        """Fetch a chunk's file in parts that are small enough not to clog the link."""
+        if node_id not in self._windows:
+            peers = {member.node_id for member in self._peers()}
+            self._windows = {n: window for n, window in self._windows.items() if n in peers}
+        window = self._windows.setdefault(node_id, TransferWindow(WINDOW_MAX))
+        data = bytearray()
+        while len(data) <= limits.RPC_BODY_MAX:
+            part = ChunkRange(closed.file, len(data), window.size // CONCURRENT_FETCHES)
+            sent_at = self._clock.now()
+            try:
+                response = await self._kernel.calls.attempt(
+                    node_id, CHUNK, encode(part), sent_at + CHUNK_TIMEOUT
+                )
+            except MicroosError:
+                break
+            data += response.body
+            window.measure(sent_at, self._clock.now())
+            window.acknowledge(len(response.body), CONCURRENT_FETCHES * len(response.body))
+            if len(response.body) < part.size:
+                return bytes(data) if xxh3(bytes(data)) == closed.digest else None
+        self._windows.pop(node_id, None)
+        return None
 
     # Handover.
 
@@ -343,7 +378,7 @@ class ChunkReplication:
             remaining=remaining,
             description=_describe(only_here) if only_here else f"{remaining} chunk replicas",
             has_recipient=True,
-            marker=dict(self._catching_up),
+            marker=(dict(self._catching_up), self._fetched.total()),
             obstacle=self._obstacle(staying),
             is_at_risk=bool(only_here),
         )
@@ -374,9 +409,11 @@ class ChunkReplication:
                 for member in self._kernel.members.staying()
                 if advert_of(member).has_log
             ]
+            fetched = self._fetched.copy()
             inventories = await self._request_inventories(nodes)
             self._recipients |= inventories
-            self._unresponsive = set(nodes) - inventories.keys()
+            # On a slow link, the inventory may time out while the chunks are still moving.
+            self._unresponsive = set(nodes) - inventories.keys() - set(self._fetched - fetched)
             for node_id, each in inventories.items():
                 if each.last < (self._handover_end or 0):
                     furthest = self._catching_up.get(node_id, each.progress)
@@ -401,7 +438,21 @@ class ChunkReplication:
         )
 
     async def _send_chunk(self, call: IncomingCall) -> bytes:
-        file = _decode_name(call.body)
+        part = _decode_range(call.body)
+        data = self._served.pop(part.file, None) or await self._read_chunk(part.file)
+        end = part.offset + part.size
+        if end <= len(data):
+            self._served[part.file] = data
+            if len(self._served) > SERVED_MAX:
+                del self._served[next(iter(self._served))]
+        if self._handover_end is not None:
+            key = call.caller, part.file
+            before = self._fetched_ends.get(key, 0)
+            self._fetched_ends[key] = max(before, min(end, len(data)))
+            self._fetched[call.caller] += self._fetched_ends[key] - before
+        return data[part.offset : end]
+
+    async def _read_chunk(self, file: str) -> bytes:
         closed = next((each for each in self._machine.closed if each.file == file), None)
         if closed is not None:
             chunk = self._machine.chunk_in_memory(closed)

@@ -13,7 +13,7 @@ payloads. The chunks of the system state machine come first and include the snap
 position.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -341,13 +341,19 @@ class CompositeMachine:
             chunks += list(_encode_chunks(number, version, view)) or empty
         return chunks
 
-    def load_views(self, chunks: Iterable[bytes]) -> tuple[tuple[int, object], ...]:
+    def load_views(self, chunks: Iterable[bytes], expand: Callable[[int, bytes], bytes]) -> tuple[tuple[int, object], ...]:
         """Load the result of `view_chunks`, and return the events for the changed state machines.
+
+        Args:
+            expand: Returns a machine's view, given its number and the data that was sent for it.
 
         Raises:
             RemoteProtocolError: As for `restore`.
         """
-        joined = self._reassemble(chunks)
+        joined = {
+            number: data if number == SYSTEM else expand(number, data)
+            for number, data in self._reassemble(chunks).items()
+        }
         self._load(joined)
         return tuple((number, MachineRestored(self.applied)) for number in sorted(joined))
 

@@ -174,6 +174,8 @@ class Raft:
         self.commit = min(max(hard_state.commit, applied), log.last_index)
         self.configuration = log.configuration
         """The latest configuration in the log, whether or not it is committed."""
+        self.leader_commit = Index(0)
+        """The commit index in the leader's last append, which may exceed this member's log."""
         self._apply_queue = ApplyQueue(log, applied=applied, bytes_max=settings.apply_bytes_max)
 
         self.role = ElectionRole.FOLLOWER
@@ -358,9 +360,12 @@ class Raft:
         Args:
             mark: The snapshot's position, which must not be beyond the applied index.
             first: The first index to retain, at most `mark.index + 1`. Retaining older entries lets
-                slow followers catch up without a snapshot.
+                slow followers catch up without a snapshot. A leader retains more than this for
+                followers that are catching up.
         """
         assert mark.index <= self._apply_queue.applied
+        if self.leadership is not None:
+            first = self.leadership.replication.retain(mark.index, first)
         if self.log.compact(mark, first):
             self._emit(diagnostics.LogCompacted(first))
 
@@ -547,7 +552,7 @@ class Raft:
             case HeartbeatRequest():
                 if self._accept_leader(sender):
                     self._commit_from_heartbeat(message.commit, sender)
-                    self._out.send(sender, HeartbeatResponse(self.term, message.round))
+                    self._out.send(sender, HeartbeatResponse(self.term, message.round, message.sent_ms))
             case InstallSnapshot():
                 if self._accept_leader(sender):
                     self._receive_snapshot(message.mark, sender)
@@ -555,7 +560,8 @@ class Raft:
                 self._receive_append_response(message, sender)
             case HeartbeatResponse():
                 if self.leadership is not None and self._is_member(sender):
-                    self.leadership.replication.on_heartbeat_response(sender)
+                    now_ms = self.leadership.age_ms(self._now)
+                    self.leadership.replication.on_heartbeat_response(sender, message.sent_ms, now_ms)
                     self._reads.echo(sender, message.round)
                     self._confirm_reads()
             case TimeoutNow():
@@ -745,7 +751,7 @@ class Raft:
         if cut is not None:
             self._emit(diagnostics.LogTruncated(cut))
         self._adopt_configuration()
-        commit = self.commit
+        commit, self.leader_commit = self.commit, message.commit
         if not response.reject and self._may_lead(sender):
             # Local entries beyond the appended range may conflict with the leader's log, so don't
             # commit them.

@@ -83,6 +83,21 @@ class SnapshotStarted(msgspec.Struct, frozen=True):
     index: Index
 
 
+class FollowerTooSlow(msgspec.Struct, frozen=True):
+    """A follower that is catching up keeps falling further behind."""
+
+    _logged_as = ("warning", "follower_too_slow")
+
+    node_id: NodeId
+    lag: int
+    """The number of entries that the follower lacks."""
+    advice: str = (
+        "the cluster writes faster than this follower's link or disk can keep up with; give it "
+        "more bandwidth, write less, or set raft.observer on it so that it doesn't receive events "
+        "and durable buckets; if only the snapshot takes too long, raise raft.catch_up_bytes"
+    )
+
+
 class SnapshotRestored(msgspec.Struct, frozen=True):
     _logged_as = ("info", "snapshot_restored")
 
@@ -138,6 +153,7 @@ RaftDiagnostic: TypeAlias = (
     | LogTruncated
     | FollowerProbeStarted
     | SnapshotStarted
+    | FollowerTooSlow
     | SnapshotRestored
     | LogCompacted
     | ConfigurationChanged

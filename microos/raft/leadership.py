@@ -143,12 +143,17 @@ class Leadership:
             now: This member's clock, in seconds.
         """
         self._next_heartbeat(now)
+        sent_ms = self.replication.heartbeat_ms = self.age_ms(now)
         return [
             # Cap the commit index at `match`, beyond which the follower's log may differ from ours.
-            (node_id, HeartbeatRequest(self._term, min(progress.match, commit), round))
+            (node_id, HeartbeatRequest(self._term, min(progress.match, commit), round, sent_ms))
             for node_id, progress in self.replication.progress.items()
             if node_id != self._id
         ]
+
+    def age_ms(self, now: float) -> int:
+        """Return the milliseconds since the election."""
+        return int((now - self._elected_at) * 1000.0)
 
     def _next_heartbeat(self, now: float, *, latest: float = math.inf) -> None:
         """Schedule the next heartbeat. A leader without followers wakes up less often."""

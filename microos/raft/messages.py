@@ -129,6 +129,8 @@ class HeartbeatRequest(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=F
     """The leader's commit index, capped at the receiver's match index."""
     round: Number
     """Sequence number of the leader's latest ReadIndex round."""
+    sent_ms: Number = 0
+    """The age of the leadership, which the response echoes to measure the link's delay."""
 
 
 class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
@@ -136,6 +138,7 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=
 
     term: AnyTerm
     round: Number
+    sent_ms: Number = 0
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):

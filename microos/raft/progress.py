@@ -22,9 +22,11 @@ tracker/inflights.go, including their handling of stale responses.
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from enum import Enum
 
 from microos._base.types import Index
+from microos._base.window import TransferWindow
 
 
 class ProgressState(Enum):
@@ -38,9 +40,9 @@ class ProgressState(Enum):
 class Inflights:
     """A sliding window of unacknowledged appends, stored as (last index, size) pairs."""
 
-    def __init__(self, count_max: int, bytes_max: int) -> None:
+    def __init__(self, count_max: int, limit: TransferWindow) -> None:
         self._count_max = count_max
-        self._bytes_max = bytes_max
+        self.limit = limit
         self._sent: deque[tuple[Index, int]] = deque()
         self.bytes = 0
 
@@ -50,7 +52,7 @@ class Inflights:
     @property
     def full(self) -> bool:
         """Whether the window is full. The last message may overshoot the byte limit."""
-        return len(self._sent) >= self._count_max or self.bytes >= self._bytes_max
+        return len(self._sent) >= self._count_max or self.bytes >= self.limit.size
 
     def add(self, last: Index, size: int) -> None:
         assert not self.full
@@ -60,12 +62,26 @@ class Inflights:
 
     def free(self, up_to: Index) -> None:
         """Remove the appends whose entries are all at or below index `up_to`."""
+        before = self.bytes
         while self._sent and self._sent[0][0] <= up_to:
             self.bytes -= self._sent.popleft()[1]
+        self.limit.acknowledge(before - self.bytes, before)
 
     def clear(self) -> None:
         self._sent.clear()
         self.bytes = 0
+
+
+@dataclass
+class CatchUp:
+    """The state of a follower for which the leader retains its log."""
+
+    lag: int | None = None
+    """How many entries the follower lacked at the last compaction after its snapshot."""
+    setbacks: int = 0
+    """The number of consecutive compactions at which `lag` had grown."""
+    silent_checks: int = 0
+    """The number of consecutive quorum checks before which the follower didn't respond."""
 
 
 class FollowerProgress:
@@ -84,6 +100,14 @@ class FollowerProgress:
         """Index of the snapshot being transferred, or 0 if there is none."""
         self.sent_commit = Index(0)
         """The highest commit index sent to the follower in an append."""
+        self.probed_ms = 0
+        """The timestamp of the last heartbeat that preceded the outstanding probe."""
+        self.catch_up: CatchUp | None = None
+
+    @property
+    def needed(self) -> Index:
+        """The first entry that the follower may still need, once any snapshot has arrived."""
+        return Index(self.match + 1) if self.state is ProgressState.REPLICATE else self.next
 
     @property
     def is_paused(self) -> bool:
@@ -146,6 +170,7 @@ class FollowerProgress:
         self.snapshot = index
         self.next = max(Index(index + 1), Index(self.match + 1))
         self.sent_commit = index
+        self.catch_up = CatchUp()
 
     # Sending.
 

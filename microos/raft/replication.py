@@ -11,6 +11,11 @@ An entry is committed once it is replicated on a majority of the voters, provide
 the leader's *current* term. Entries from earlier terms are committed indirectly, along with such an
 entry (figure 8 of the Raft paper).
 
+A follower that receives a snapshot also needs everything that is written during the transfer, so
+compaction spares those entries (`retain`). Otherwise, a follower on a slow link would receive one
+snapshot after another (hashicorp/consul#9609). The bytes in flight follow the round-trip time of
+heartbeats, which unlike that of appends doesn't include the follower's disk.
+
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"
 (2014), §5.3, §5.4.2; dissertation, §3.5, §3.6.2, §10.2.1; etcd-io/raft, raft.go.
 """
@@ -20,12 +25,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from microos._base.types import Index, NodeId, Term
+from microos._base.window import TransferWindow
 from microos.raft.configuration import voters
-from microos.raft.diagnostics import FollowerProbeStarted, RaftDiagnostic, SnapshotStarted
+from microos.raft.diagnostics import FollowerProbeStarted, FollowerTooSlow, RaftDiagnostic, SnapshotStarted
 from microos.raft.entry import Configuration, RaftEntry
 from microos.raft.log import RaftLog, entry_size
 from microos.raft.messages import AppendRequest, AppendResponse, InstallSnapshot
-from microos.raft.progress import FollowerProgress, Inflights, ProgressState
+from microos.raft.progress import CatchUp, FollowerProgress, Inflights, ProgressState
 from microos.raft.quorum import VoteResult, joint_quorum_index, joint_vote_result
 from microos.settings import RaftSettings
 
@@ -37,6 +43,12 @@ The limit is kept low so that appends don't delay heartbeats. A larger entry is 
 
 INFLIGHT_BYTES_MAX = 8 * 1024 * 1024
 """Maximum unacknowledged bytes per follower, which must accommodate the largest entry."""
+
+QUEUEING_RATIO = 0.4
+"""The heartbeat delay at which a follower's window shrinks, relative to the election timeout."""
+
+SETBACKS_MAX = 3
+"""A follower is reported as too slow once its lag has grown at this many compactions in a row."""
 
 
 class LogReplication:
@@ -61,6 +73,8 @@ class LogReplication:
         self._removed: tuple[NodeId, ...] = ()
         """Followers whose removal was already committed when `forget_removed` last ran."""
         self.progress: dict[NodeId, FollowerProgress] = {}
+        self.heartbeat_ms = 0
+        """The timestamp of the latest heartbeats."""
         self.set_configuration(configuration, active=False)
         self.acknowledge_own()
 
@@ -74,13 +88,17 @@ class LogReplication:
             active: Whether new members count as active until the next quorum check.
         """
         is_first = not self.progress
+        delay_max = QUEUEING_RATIO * self._settings.election_timeout_max
         for node_id in configuration.members():
             if node_id not in self.progress:
-                self.progress[node_id] = FollowerProgress(
+                limit = TransferWindow(INFLIGHT_BYTES_MAX, delay_max)
+                progress = self.progress[node_id] = FollowerProgress(
                     Index(self._log.last_index + 1 if is_first else max(self._log.last_index, 1)),
-                    window=Inflights(self._settings.inflight_max, INFLIGHT_BYTES_MAX),
+                    window=Inflights(self._settings.inflight_max, limit),
                     active=active,
                 )
+                if not is_first:  # A promoted observer fetches a snapshot by itself.
+                    progress.catch_up = CatchUp()
                 self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
@@ -146,7 +164,7 @@ class LogReplication:
             entries = self._log.slice(
                 progress.next,
                 self._log.last_index,
-                bytes_max=APPEND_BYTES_MAX,
+                bytes_max=min(APPEND_BYTES_MAX, progress.window.limit.size // 2),
                 count_max=self._settings.append_entries_max,
             )
         if not entries and not empty:
@@ -156,6 +174,7 @@ class LogReplication:
             # request that only advances the commit index.
             commit = Index(0)
         size = sum(map(entry_size, entries))
+        progress.probed_ms = self.heartbeat_ms
         progress.sent(Index(previous + len(entries)), len(entries), size, commit)
         return AppendRequest(self._term, previous, previous_term, commit, entries)
 
@@ -213,12 +232,16 @@ class LogReplication:
                 self._emit(FollowerProbeStarted(node_id, progress.next))
             self.schedule(node_id, empty=True)
 
-    def on_heartbeat_response(self, node_id: NodeId) -> None:
-        """Mark the follower as active and resume sending to it."""
+    def on_heartbeat_response(self, node_id: NodeId, sent_ms: int, now_ms: int) -> None:
+        """Mark the follower as active, measure its link's delay, and resume sending to it."""
         progress = self.progress.get(node_id)
         if progress is None:
             return
         progress.active = True
+        if 0 < sent_ms <= now_ms:
+            progress.window.limit.measure(sent_ms / 1000.0, now_ms / 1000.0)
+            if progress.state is ProgressState.PROBE and sent_ms <= progress.probed_ms:
+                return  # The probe is still in transit, and repeating it would clog a slow link.
         progress.paused = False
         if progress.match < self._log.last_index or progress.state is ProgressState.PROBE:
             self.schedule(node_id, empty=True)
@@ -241,6 +264,37 @@ class LogReplication:
         progress.paused = True
         self._emit(FollowerProbeStarted(node_id, progress.next))
 
+    # Compaction.
+
+    def retain(self, last: Index, first: Index) -> Index:
+        """Return the first entry to keep for the followers that are catching up.
+
+        Args:
+            last: The index of the new snapshot.
+            first: The first entry that is kept in any case.
+        """
+        retained, oldest = first, None
+        for node_id, progress in self.progress.items():
+            catch_up, needed = progress.catch_up, progress.needed
+            if catch_up is None:
+                continue
+            is_replaying = progress.state is ProgressState.REPLICATE
+            if needed >= first:
+                progress.catch_up = None if is_replaying else catch_up
+                continue
+            oldest = oldest or self._log.first_within(last, self._settings.catch_up_bytes)
+            lag = last + 1 - needed
+            if is_replaying:
+                has_grown = catch_up.lag is not None and lag > catch_up.lag
+                catch_up.lag, catch_up.setbacks = lag, catch_up.setbacks + 1 if has_grown else 0
+            if catch_up.setbacks == SETBACKS_MAX or self._log.first_index <= needed < oldest:
+                self._emit(FollowerTooSlow(node_id, lag))
+            if needed < oldest:
+                progress.catch_up = None
+            else:
+                retained = min(retained, needed)
+        return retained
+
     # Quorum decisions.
 
     def acknowledge_own(self) -> None:
@@ -261,7 +315,12 @@ class LogReplication:
             node_id: node_id == self._id or self.progress[node_id].active
             for node_id in voters(configuration)
         }
+        checks_max = 2 * self._settings.dead_after / self._settings.election_timeout_max
         for progress in self.progress.values():
+            if (catch_up := progress.catch_up) is not None:
+                catch_up.silent_checks = 0 if progress.active else catch_up.silent_checks + 1
+                if catch_up.silent_checks > checks_max:
+                    progress.catch_up = None
             progress.active = False
         return joint_vote_result(configuration, votes) is VoteResult.WON
 

@@ -50,6 +50,7 @@ from microos.ring.slot_transfer import (
     SlotPull,
     SlotTransfer,
     TombstonePurge,
+    TransferPacer,
 )
 from microos.ring.store import TOMBSTONE_SHARE
 from microos.settings import KvSettings
@@ -121,6 +122,8 @@ class AntiEntropy:
         self._busy_slots: dict[int, None] = {}
         """Slots with a queued or running transfer."""
         self._running = 0
+        self._pacers: dict[ReplicaOwner, TransferPacer] = {}
+        """The flow control for each owner, until no transfers are left."""
         self._foreign: dict[int, float] = {}
         """The earliest time to drop each slot that this node stores but no longer owns."""
         self._drop_at = inf
@@ -423,8 +426,15 @@ class AntiEntropy:
         self._running -= 1
         self._busy_slots.pop(transfer.slot, None)
         self._begin_transfers()
+        if not self._running:
+            self._pacers.clear()
         if self._fills and not self._transfers:
             self._fill_at = min(self._fill_at, now)
+
+    def pacer(self, owner: ReplicaOwner) -> TransferPacer:
+        if owner not in self._pacers:
+            self._pacers[owner] = TransferPacer()
+        return self._pacers[owner]
 
     def may_fetch(self, transfer: SlotPull, now: float) -> bool:
         """Return whether the rate limit allows a fetch. If not, call `transfer.fetch` later.

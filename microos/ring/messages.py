@@ -157,6 +157,7 @@ class ListSlotRequest(RingRequest, frozen=True, array_like=True, tag=6, gc=False
 class FetchKeysRequest(RingRequest, frozen=True, array_like=True, tag=7):
     slot: _Slot
     names: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=limits.KV_PAGE_NAMES)]
+    page_bytes: int = limits.KV_PAGE_BYTES
 
 
 class StoreTombstonesRequest(RingRequest, frozen=True, array_like=True, tag=8):

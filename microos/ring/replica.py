@@ -388,7 +388,7 @@ class Replica:
             if entry is None:
                 continue
             size += len(name) + len(entry)
-            if found and size > limits.KV_PAGE_BYTES:
+            if found and size > min(request.page_bytes, limits.KV_PAGE_BYTES):
                 break
             found.append((name, to_wire(entry, now_ms)))
         return FetchKeysResponse(0, self.ring.revision, self.stamps.peek(now), tuple(found))

@@ -9,11 +9,13 @@ retries using the new ring, or a later digest comparison detects and repairs the
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 from microos._base import limits
 from microos._base.types import RandomSource
+from microos._base.window import TransferWindow
 from microos.ring.entry import is_conditional, is_evictable, is_tombstone, to_wire, version_of
 from microos.ring.messages import (
     AnyRingResponse,
@@ -31,6 +33,13 @@ from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
 
 
+WINDOW_MAX = 8 * limits.MIB
+"""The maximum number of bytes requested from one owner at a time."""
+
+DECAY = 0.9
+"""The factor by which each response lowers the expected size of the following ones."""
+
+
 class RingResponseHandler(Protocol):
     """Receives the responses to background requests."""
 
@@ -45,6 +54,7 @@ class AntiEntropyContext(Protocol):
 
     replica: Replica
     random: RandomSource
+    now: float
 
     def send_background_request(
         self, requester: RingResponseHandler, owner: ReplicaOwner, request: RingRequest
@@ -67,6 +77,7 @@ class SlotTransferContext(Protocol):
     context: AntiEntropyContext
     replica: Replica
 
+    def pacer(self, owner: ReplicaOwner) -> TransferPacer: ...
     def may_fetch(self, transfer: SlotPull, now: float) -> bool: ...
     def fetched(self, entries: int, size: int) -> None: ...
     def is_filling(self, slot: int) -> bool: ...
@@ -82,6 +93,62 @@ class SlotTransferContext(Protocol):
     def purge_ended(self, slot: int) -> None: ...
 
 
+class TransferPacer:
+    """Limits the transfer requests in flight to one owner, so that they can't clog a slow link."""
+
+    def __init__(self) -> None:
+        self._window = TransferWindow(WINDOW_MAX)
+        self._waiting: deque[tuple[SlotTransfer, int]] = deque()
+        self._sent: dict[SlotTransfer, tuple[float, int]] = {}
+        """The send time and the expected response size of each request in flight."""
+        self._in_flight = 0
+        self._listing_size = self._entry_size = float(self.page_bytes)
+        """Recent peak sizes in bytes, which decay over time."""
+
+    @property
+    def page_bytes(self) -> int:
+        """The size of the next page to fetch."""
+        return min(limits.KV_PAGE_BYTES, self._window.size // 2)
+
+    def submit(self, transfer: SlotTransfer, entries: int) -> None:
+        """Call `transfer.send` as soon as the window has room for its response.
+
+        Args:
+            entries: The number of entries to fetch, or 0 for a listing.
+        """
+        self._waiting.append((transfer, entries))
+        self._send_next()
+
+    def finish(self, transfer: SlotTransfer, response: AnyRingResponse | None, now: float) -> None:
+        """Free a request's share of the window. A failure also fails the waiting requests."""
+        sent_at, expected = self._sent.pop(transfer)
+        in_flight, self._in_flight = self._in_flight, self._in_flight - expected
+        if response is None:
+            waiting, self._waiting = self._waiting, deque()
+            for other, _ in waiting:
+                other.handle(None, now)
+            return
+        size = 0
+        if isinstance(response, FetchKeysResponse) and response.entries:
+            size = sum(len(name) + len(entry) for name, entry in response.entries)
+            self._entry_size = max(size / len(response.entries), DECAY * self._entry_size)
+        elif isinstance(response, ListSlotResponse):
+            size = sum(len(name) + len(version) for name, version in response.names)
+            self._listing_size = max(size, DECAY * self._listing_size)
+        self._window.measure(sent_at, now)
+        self._window.acknowledge(size, in_flight)
+        self._send_next()
+
+    def _send_next(self) -> None:
+        while self._waiting and self._in_flight < self._window.size:
+            transfer, entries = self._waiting.popleft()
+            page = max(self._entry_size, min(self.page_bytes, entries * self._entry_size))
+            expected = int(page if entries else self._listing_size)
+            self._in_flight += expected
+            self._sent[transfer] = transfer.anti_entropy.context.now, expected
+            transfer.send()
+
+
 class SlotTransfer:
     """Base class for transfers, which page through another owner's key listing for a slot."""
 
@@ -91,6 +158,8 @@ class SlotTransfer:
         self.owner = owner
         self._after = b""
         """The last name of the previous page."""
+        self._pacer = anti_entropy.pacer(owner)
+        self._request: tuple[type[ListSlotRequest | FetchKeysRequest], tuple[object, ...]]
 
     def _may_continue(self, listing: ListSlotResponse) -> bool:
         """Return whether there is another page to request.
@@ -106,14 +175,24 @@ class SlotTransfer:
         digest = replica.store.digest(self.slot)
         self._send_to(ListSlotRequest, self.slot, digest, self._after)
 
-    def _send_to(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object) -> None:
+    def _send_to(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object, entries: int = 0) -> None:
+        self._request = kind, fields
+        self._pacer.submit(self, entries)
+
+    def send(self) -> None:
+        """Send the request that was waiting for the pacer."""
         context, ring = self.anti_entropy.context, self.anti_entropy.replica.ring
+        kind, fields = self._request
         request = kind(self.owner.boot, ring.revision, context.stamp(), *fields)  # type: ignore[arg-type]
         context.send_background_request(self, self.owner, request)
 
     def on_response(
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
+        self._pacer.finish(self, response, now)
+        self.handle(response, now)
+
+    def handle(self, response: AnyRingResponse | None, now: float) -> None:
         raise NotImplementedError
 
 
@@ -135,9 +214,7 @@ class SlotPull(SlotTransfer):
         locally.
         """
 
-    def on_response(
-        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
-    ) -> None:
+    def handle(self, response: AnyRingResponse | None, now: float) -> None:
         if self._is_fetching:
             self._is_fetching = False
             entries = response.entries if isinstance(response, FetchKeysResponse) else ()
@@ -247,9 +324,8 @@ class SlotPull(SlotTransfer):
         """Request the next entries as soon as the rate limit allows."""
         if self.anti_entropy.may_fetch(self, now):
             self._is_fetching = True
-            self._send_to(
-                FetchKeysRequest, self.slot, tuple(self._to_fetch[: limits.KV_PAGE_NAMES])
-            )
+            names = tuple(self._to_fetch[: limits.KV_PAGE_NAMES])
+            self._send_to(FetchKeysRequest, self.slot, names, self._pacer.page_bytes, entries=len(names))
 
     def _end(self, listing: ListSlotResponse, now: float) -> None:
         first = self._first or listing
@@ -278,9 +354,7 @@ class SlotHandover(SlotTransfer):
         self._pending = 0
         self._failed = False
 
-    def on_response(
-        self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
-    ) -> None:
+    def handle(self, response: AnyRingResponse | None, now: float) -> None:
         match response:
             case ListSlotResponse(code=0, equal=True):
                 self.anti_entropy.drop_slot(self.slot)

@@ -68,7 +68,7 @@ from microos.rpc.effects import (
     RpcEffects,
 )
 from microos.rpc.failure import error_to_frame, frame_to_error
-from microos.rpc.lanes import CallLane, CallLanes, OutgoingMessage, SendQueue
+from microos.rpc.lanes import TRANSFERS, CallLane, CallLanes, OutgoingMessage, SendQueue
 from microos.rpc.messages import (
     FOREVER_MS,
     METADATA_KEY_CHARS,
@@ -96,6 +96,9 @@ TICK = 0.01
 
 CHUNK = limits.RPC_CHUNK
 """The maximum number of body bytes in one frame."""
+
+TRANSFER_IDLE = 10.0
+"""Seconds that a call to one of the `TRANSFERS` waits for the next part of its response."""
 
 UNKNOWN_TOKEN = "unknown_token"
 """The failure reason for an unresolvable token reference. The caller then resends full tokens."""
@@ -260,6 +263,10 @@ class RpcConnection:
     def is_queued(self, id: int) -> bool:
         """Return whether an outgoing call is still queued locally by flow control."""
         return id in self._queued_calls
+
+    def received_at(self, endpoint: str) -> float:
+        """Return when a part of a large response from a `microos.*` endpoint last arrived."""
+        return self._lanes.select(endpoint, 0).received_at
 
     def unsent(self, frame: bytes, error: MicroosError) -> None:
         """Fail the call that a frame belongs to, because the driver had no link to send it on.
@@ -452,7 +459,7 @@ class RpcConnection:
         """
         frame = decode_frame(body)
         if isinstance(frame, ResponseFrame):
-            self._on_response(frame)
+            self._on_response(frame, now)
         elif isinstance(frame, CallFrame):
             self._on_call(frame, now)
         elif isinstance(frame, FailureFrame):
@@ -468,7 +475,7 @@ class RpcConnection:
         elif frame.of_call:
             self._on_call_chunk(frame, now)
         else:
-            self._on_response_chunk(frame)
+            self._on_response_chunk(frame, now)
 
     def wake(self, now: float) -> None:
         """Fail outgoing calls and cancel incoming calls whose deadlines have passed."""
@@ -514,13 +521,14 @@ class RpcConnection:
 
     # Frames for outgoing calls.
 
-    def _on_response(self, frame: ResponseFrame) -> None:
+    def _on_response(self, frame: ResponseFrame, now: float) -> None:
         id = frame.id
         if id not in self._pending:
             return  # The call has already timed out or been cancelled.
         if id in self._partial_responses.bodies:
             raise RemoteProtocolError(f"duplicate response to call {id}")
         if frame.size:
+            self._note_progress(id, now)
             self._on_chunked_response(frame)
             return
         self._remove_pending(id)
@@ -533,9 +541,16 @@ class RpcConnection:
             self._remove_pending(frame.id)
             self._events.append(CallFailed(frame.id, _result_too_large(frame.size), frame.load))
 
-    def _on_response_chunk(self, chunk: ChunkFrame) -> None:
+    def _note_progress(self, id: int, now: float) -> None:
+        lane = self._pending_lanes[id]
+        lane.received_at = now
+        if lane.endpoint.startswith(TRANSFERS):
+            self._pending[id] = max(self._pending[id], now + TRANSFER_IDLE)
+
+    def _on_response_chunk(self, chunk: ChunkFrame, now: float) -> None:
         if chunk.id not in self._partial_responses.bodies:
             return
+        self._note_progress(chunk.id, now)
         progress = self._partial_responses.add(chunk)
         if progress is ReassemblyStatus.MORE:
             return

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
 
 from microos._base import limits
 from microos.rpc.messages import (
@@ -41,11 +42,17 @@ from microos.rpc.messages import (
 LANES_MAX = 256
 """The maximum number of lanes, since a peer could otherwise create one per made-up endpoint."""
 
+TRANSFERS = (ITEMS_PREFIX, "microos.kv.repair", "microos.members")
+"""The prefixes of the endpoints whose calls don't time out while their response is arriving.
+
+Their callers would only request the same data again, which could never succeed on a slow link.
+"""
+
 
 class CallLane:
     """The flow-control state for one class of calls on a connection, in both directions."""
 
-    __slots__ = ("backlog", "endpoint", "responses", "running", "slots", "used", "waiting")
+    __slots__ = ("backlog", "endpoint", "received_at", "responses", "running", "slots", "used", "waiting")
 
     def __init__(self, endpoint: str, slots: int) -> None:
         self.endpoint = endpoint
@@ -61,6 +68,8 @@ class CallLane:
         """The number of responses in the send queue."""
         self.backlog = 0
         """The total size of the responses in the send queue, in bytes."""
+        self.received_at = -inf
+        """When a part of a large response last arrived."""
 
 
 class CallLanes(dict[tuple[str, int, int], CallLane]):

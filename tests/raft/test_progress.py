@@ -5,11 +5,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from microos._base.types import Index
+from microos._base.window import TransferWindow
 from microos.raft.progress import FollowerProgress, Inflights, ProgressState
 
 
 def progress(next: int = 5, *, window: int = 4) -> FollowerProgress:
-    return FollowerProgress(Index(next), window=Inflights(window, 1000))
+    return FollowerProgress(Index(next), window=Inflights(window, TransferWindow(1000)))
 
 
 def replicating(match: int = 4, *, window: int = 4) -> FollowerProgress:

@@ -896,6 +896,16 @@ CANARIES = (
         violates=("safety durable.linearizable",),
         seeds=first(0, 10),
     ),
+    Canary(
+        name="compacts-the-entries-that-follow-a-snapshot-in-transfer",
+        breaks="A follower on a slow link receives one snapshot after another.",
+        module="microos.raft.replication",
+        text="                retained = min(retained, needed)\n",
+        replacement="                pass\n",
+        scenario="slow_link",
+        violates=("safety raft.catch_up",),
+        seeds=(0,),
+    ),
 )
 
 BY_NAME = {canary.name: canary for canary in CANARIES}

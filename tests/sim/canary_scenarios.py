@@ -26,7 +26,7 @@ from microos.ring.ring import ReplicaSet
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND
-from tests.acceptance import test_kv_operations, test_routes
+from tests.acceptance import test_kv_operations, test_routes, test_slow_links
 from tests.cluster.formation import test_seed_names
 from tests.discovery import test_self_preservation
 from tests.sim import swarm as swarms
@@ -953,6 +953,12 @@ def split_dns(number: int) -> Outcome:
     """Bootstrap across a partition while every node gets different DNS responses."""
     test = test_seed_names.test_nodes_with_different_dns_responses_never_form_two_clusters
     return _run_test(number, "bootstrap.one_cluster", lambda: test(number))
+
+
+def slow_link(number: int) -> Outcome:
+    """Add a member behind a slow link while writes continue."""
+    test = test_slow_links.test_a_node_catches_up_after_one_snapshot
+    return _run_test(number, "raft.catch_up", lambda: test("member"))
 
 
 def mass_failure(number: int) -> Outcome:

@@ -16,7 +16,7 @@ from microos.service._service import Service
 from microos.settings import GossipSettings, Settings
 from microos.testing._sim import cluster as engine
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT
-from microos.testing._sim.memory_network import MemoryHost
+from microos.testing._sim.memory_network import Bottleneck, MemoryHost
 from microos.testing._sim.network import FaultProfile
 from tests.sim.checkers.cluster import ClusterChecks, ObservedEvent
 from tests.sim.packets import Captured, kinds_in
@@ -85,6 +85,10 @@ class Cluster(engine.Cluster):
     def deny_inbound(self, number: int, how: Literal["drop", "reject"] = "drop") -> None:
         """Put a machine behind NAT or a default-deny firewall. Open connections survive."""
         self.hub.inbound_denied[f"n{number}"] = how
+
+    def throttle(self, number: int, rate: int) -> None:
+        """Limit the streams into a machine to a total of `rate` bytes per second."""
+        self.hub.bottlenecks.setdefault(f"n{number}", Bottleneck(self.rules, rate)).rate = rate
 
     def count_frames(self) -> Counter[tuple[str, str]]:
         """Return a counter of the frames that arrive from now on, by (sender, kind)."""

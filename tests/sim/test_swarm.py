@@ -28,6 +28,7 @@ FIXED = {
     "observer": "set for workers that share a directory, which have their own scenario",
     "transfer_rate": "lowered by `draw`, for rollouts only",
     "uncommitted_bytes_max": "reached only with entries of megabytes",
+    "catch_up_bytes": "reached only with entries of megabytes",
     "snapshot_after_bytes": "`snapshot_after_entries` is always reached first",
     "voters": "drawn by `draw`, for full nodes only",
     "learners": "drawn by `draw`, for full nodes only",

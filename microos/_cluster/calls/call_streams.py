@@ -65,6 +65,7 @@ class CallStreams:
                     else items.ENDPOINT
                 )
                 pull = partial(self._pull_items, source, peer, id, False)
+                streams.results.received_at = partial(peer.connection.received_at, source)
                 peer.on_sent[id] = partial(streams.results.connect, pull, end_call)
                 if not peer.connection.is_queued(id):
                     peer.on_sent.pop(id)()

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from operator import call, length_hint
 from struct import Struct
 from typing import Annotated, Any, Generic, Protocol, TypeVar, cast
@@ -290,6 +291,8 @@ class ItemReceiver(Handle, Generic[T]):
         self._idle = idle
         self._at_caller = at_caller
 
+        self.received_at: Callable[[], float] = lambda: -inf
+        """Returns when a part of a large batch last arrived on a stream from the same producer."""
         self._timeouts = 0
         self._pull: PullFunction | None = None
         """The function that sends pull requests, or None if the main call isn't in flight."""

@@ -6,8 +6,10 @@ from typing import Annotated
 
 import msgspec
 
+from microos._base import limits
 from microos._base.codec import Decoder
 from microos._base.types import Index, NodeId
+from microos.errors import RemoteProtocolError
 from microos.raft.entry import RaftEntry, SnapshotMark
 
 FEED = "microos.feed"
@@ -32,6 +34,12 @@ PROBE_AGE = 1.0
 """Seconds for which a member reuses one read barrier to respond to all probes, so that the leader's
 load doesn't grow with the number of clients.
 """
+
+SLOW_LINK = (
+    "if this persists, its link is slower than the cluster's writes, so give it more bandwidth or "
+    "write less"
+)
+"""The advice for a node that is catching up."""
 
 _Cluster = Annotated[bytes, msgspec.Meta(max_length=16)]
 _Epoch = Annotated[int, msgspec.Meta(ge=0)]
@@ -89,6 +97,27 @@ class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     result: bytes
     entries: tuple[RaftEntry, ...] = ()
     """The entries that follow `CommitRequest.applied`. The stream may repeat them."""
+
+
+ViewDelta = list[bytes | tuple[int, int]]
+"""A view as a sequence of new data and (start, end) ranges of the stream's previous view."""
+
+_decode_delta: Decoder[ViewDelta] = Decoder(ViewDelta)
+
+
+def expand_view(views: dict[int, bytes], machine: int, delta: bytes) -> bytes:
+    """Apply an encoded `ViewDelta` to a machine's entry in `views`, and return the new view.
+
+    Raises:
+        RemoteProtocolError: If the delta is malformed.
+    """
+    previous, view = views.get(machine, b""), bytearray()
+    for part in _decode_delta(delta):
+        view += part if isinstance(part, bytes) else previous[part[0] : part[1]]
+        if len(view) > limits.SNAPSHOT_MAX:
+            raise RemoteProtocolError("the view exceeds the size limit")
+    views[machine] = bytes(view)
+    return views[machine]
 
 
 FeedResponse = FeedSnapshotChunk | FeedEntries

@@ -19,6 +19,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.command_guard import CommandGuard
 from microos._cluster.consensus.driver import RaftDriver
+from microos._cluster.consensus.feed import SLOW_LINK
 from microos._cluster.consensus.files import OpenLog
 from microos._cluster.consensus.majority import explain_unavailability
 from microos._cluster.consensus.parts import GroupParts
@@ -213,6 +214,9 @@ class MemberGroup:
 
     def _explain_unavailability(self, leader: NodeId | None, configuration: Configuration) -> str:
         members, other = self._parts.members, leader if leader != self._node else None
+        raft = self.consensus.raft
+        if other and (self.snapshots.received or raft.leader_commit > raft.log.last_index):
+            return f"this node is catching up with leader {members.gossip.name_of(other)}; {SLOW_LINK}"
         views = members.adverts.group()
         return explain_unavailability(other, configuration, members.all(), views, members.former)
 

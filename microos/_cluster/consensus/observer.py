@@ -14,7 +14,9 @@ commands moves to the leader if the leader has room, because that saves two mess
 An idle stream is indistinguishable from a broken link. The client therefore probes the member every
 `PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
 hasn't applied that index within `MEMBER_TIMEOUT`, it reports its state as stale and fails over, so
-staleness goes undetected for at most `STALE_AFTER` seconds.
+staleness goes undetected for at most `STALE_AFTER` seconds. If data is still arriving, however, the
+link is merely slow. The client then stays for as long as it gains on the member, because only that
+member retains the entries that it needs.
 
 An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
 snapshot from a member and initializes its own log from that snapshot.
@@ -26,13 +28,14 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 import trio
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
-from microos._base.clock import next_second
+from microos._base.clock import Clock, next_second
 from microos._base.codec import encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import Index, NodeId, Term
@@ -46,6 +49,7 @@ from microos._cluster.consensus.feed import (
     MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
+    SLOW_LINK,
     VACANCY,
     CommitRequest,
     FeedEntries,
@@ -55,6 +59,7 @@ from microos._cluster.consensus.feed import (
     decode_commit_response,
     decode_index,
     decode_vacancy,
+    expand_view,
 )
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
@@ -84,6 +89,12 @@ STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
 
 FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
+
+STALL_TIMEOUT = 10.0
+"""Seconds without data after which a client that is catching up fails over."""
+
+SETBACKS_MAX = 2
+"""A client that is catching up fails over once its lag has grown this many times in a row."""
 
 BUSY_COMMANDS = 50
 """A client that submits this many commands between two probes tries to move to the leader."""
@@ -117,6 +128,28 @@ class ViewTokens:
         return own.token if own is not None and self._is_untrusted else ""
 
 
+@dataclass
+class StreamActivity:
+    """What has arrived on one stream, which tells a slow link from a failed member."""
+
+    _clock: Clock
+    member: NodeId | None = None
+    _feed: ItemReceiver[FeedResponse] | None = None
+    message_at: float = -inf
+    leader: NodeId | None = None
+    """The leader according to the last message."""
+    is_lagging: bool = False
+
+    @property
+    def received_at(self) -> float:
+        """When a message or a part of one last arrived."""
+        return max(self.message_at, -inf if self._feed is None else self._feed.received_at())
+
+    @property
+    def is_receiving(self) -> bool:
+        return self._clock.now() < self.received_at + MEMBER_TIMEOUT
+
+
 class ClientGroup:
     """The Raft group, as seen from a client or observer, with the same interface as `MemberGroup`.
 
@@ -146,7 +179,6 @@ class ClientGroup:
         )
         self._parts = parts
         self._calls = parts.transport.calls
-        self._members = parts.members
         registry = parts.machines
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
@@ -166,6 +198,7 @@ class ClientGroup:
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
+        self.stream = StreamActivity(self._clock)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
         self._next_member: NodeId | None = None
@@ -198,7 +231,7 @@ class ClientGroup:
             followed_at = -inf
             while True:
                 self._members_changed = trio.Event()
-                member = self._chooser.choose(self._members.with_log())
+                member = self._chooser.choose(self._parts.members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
                 if self._is_pinned and is_lost:
                     # The cluster's members may have lost their data and bootstrapped a new cluster.
@@ -218,13 +251,13 @@ class ClientGroup:
                         member, self._next_member = self._next_member, None
                         await self._follow(member)
                 except MicroosError as error:
-                    self.problem = f"{self._members.gossip.name_of(member)}: {error}"
+                    self.problem = f"{self._parts.members.gossip.name_of(member)}: {error}"
                     if isinstance(error, RemoteProtocolError):
                         self._needs_snapshot = True
                 self._chooser.report_failure(member)
                 if self.source is not None:
                     followed_at = self._clock.now()
-                self.source = None
+                self.source, self.stream = None, StreamActivity(self._clock)
                 # A node that is joining the Raft group still needs the leader's ID for session
                 # keep-alives.
                 if not self._is_added:
@@ -272,6 +305,7 @@ class ClientGroup:
         )
 
         token = self._tokens.requested = self._tokens.current
+        self.stream = StreamActivity(self._clock, member, feed, is_lagging=self.stream.is_lagging)
 
         async def call() -> None:
             error: MicroosError | None = None
@@ -315,11 +349,9 @@ class ClientGroup:
             if self.source is None:
                 # A snapshot is still being transferred, so the state is already marked stale.
                 continue
-            deadline = self._probed_at + MEMBER_TIMEOUT
             try:
-                reply = await self._calls.attempt(member, PROBE, b"", deadline)
-                if not await self._wait_applied(decode_index(reply.body), deadline):
-                    raise UnavailableError("the state stream from the member is lagging")
+                if self.stream.is_lagging or not await self._probe(member):
+                    await self._catch_up(member)
             except MicroosError as error:
                 feed.end(UnavailableError(str(error)))
                 return
@@ -327,6 +359,49 @@ class ClientGroup:
             may_move = commands >= BUSY_COMMANDS and self._probed_at >= self._move_after
             if may_move and self.leader is not None and self.leader != member:
                 await self._move_to(self.leader)
+
+    async def _probe(self, member: NodeId) -> bool:
+        """Return whether the state is up to date, or False if it is still arriving.
+
+        Raises:
+            MicroosError: If the member has failed.
+        """
+        deadline = self._probed_at + MEMBER_TIMEOUT
+        try:
+            reply = await self._calls.attempt(member, PROBE, b"", deadline)
+            if await self._wait_applied(decode_index(reply.body), deadline):
+                return True
+            raise UnavailableError("the state stream from the member is lagging")
+        except MicroosError:
+            if self._clock.now() < deadline or not self.stream.is_receiving:
+                raise
+        return False
+
+    async def _catch_up(self, member: NodeId) -> None:
+        """Report the state as stale until a probe's index arrives in time again.
+
+        Raises:
+            MicroosError: If the member has failed, or its stream can't keep up.
+        """
+        stream = self.stream
+        stream.is_lagging, self.leader = True, None
+        lag, setbacks = inf, 0
+        while lag > MEMBER_TIMEOUT:
+            if setbacks == SETBACKS_MAX:
+                raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
+            started = self._probed_at = self._clock.now()
+            reply = await self._calls.attempt(member, PROBE, b"", started + STALL_TIMEOUT)
+            index = decode_index(reply.body)
+            while self.machines.applied < index:
+                stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
+                if self._clock.now() >= stalls_at:
+                    raise UnavailableError("the state stream from the member has stalled")
+                with self._clock.timeout_at(stalls_at):
+                    await self._applied_moved.park()
+            before, lag = lag, self._clock.now() - started
+            setbacks = setbacks + 1 if lag > before else 0
+        stream.is_lagging, self.leader = False, stream.leader
+        self.sessions.notify()
 
     async def _move_to(self, leader: NodeId) -> None:
         """End the current stream in favor of the leader's, if it is reachable and has room."""
@@ -342,8 +417,10 @@ class ClientGroup:
     async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId, token: str) -> None:
         chunks: list[bytes] = []
         size = 0
+        expand = partial(expand_view, {})
         async for message in feed:
             self._check_cluster_version()
+            self.stream.message_at = self._clock.now()
             match message:
                 case FeedSnapshotChunk():
                     chunks.append(message.data)
@@ -370,7 +447,8 @@ class ClientGroup:
                         self.machines.epoch = message.epoch
                         self._needs_snapshot = True
                         if self._parts.local.is_untrusted:
-                            events, self._tokens.loaded = self.machines.load_views(chunks), token
+                            events = self.machines.load_views(chunks, expand)
+                            self._tokens.loaded = token
                         else:
                             self.machines.restore(chunks)
                             events = self.machines.restored()
@@ -394,8 +472,10 @@ class ClientGroup:
                         self.requests.cancel(keep=member)
                     self._pin_cluster()
                     self._apply_entries(message.entries)
-                    if message.leader != (self.leader or ""):
-                        self.leader = message.leader or None
+                    self.stream.leader = message.leader or None
+                    is_stale = self.stream.is_lagging and not self._is_added
+                    if self.stream.leader != self.leader and not is_stale:
+                        self.leader = self.stream.leader
                         self.sessions.notify()
                     if self._is_added:
                         self._applied_moved.unpark_all()
@@ -471,7 +551,7 @@ class ClientGroup:
                 if (
                     error.reason == "quota"
                     and member not in full
-                    and len(self._members.with_log()) > 1
+                    and len(self._parts.members.with_log()) > 1
                 ):
                     full.append(member)
                     following.cancel()  # The member's disk is full, so fail over to another.
@@ -526,7 +606,8 @@ class ClientGroup:
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
         except MicroosError as error:
             # Don't fail over if the call timed out in the local send queue.
-            if self._clock.now() >= give_up_at and not isinstance(error, OverloadedError):
+            is_late = self._clock.now() >= give_up_at and not isinstance(error, OverloadedError)
+            if is_late and not self.stream.is_receiving:
                 following.cancel()  # The member is unresponsive, so fail over to another.
             raise
         finally:
@@ -546,7 +627,8 @@ class ClientGroup:
             if scope.cancelled_caught:
                 if self._clock.now() >= deadline:
                     return False
-                following.cancel()  # The member is lagging, so fail over to another.
+                if not self.stream.is_receiving:
+                    following.cancel()  # The member is lagging, so fail over to another.
                 give_up_at = inf
         return True
 
@@ -554,6 +636,10 @@ class ClientGroup:
 
     def reason(self) -> str:
         """Return a one-sentence explanation of why a command might not commit."""
+        stream = self.stream
+        if stream.member and (stream.is_lagging or (self.source is None and stream.is_receiving)):
+            name = self._parts.members.gossip.name_of(stream.member)
+            return f"this node is catching up with member {name}; {SLOW_LINK}"
         if self.source is not None:
             return f"member {self.source[:8]} did not respond"
         return (

@@ -106,7 +106,7 @@ class SessionManager:
         self._settings = parts.local.settings.raft
         self._node = parts.local.node_id
         self._boot = parts.local.boot
-        self._send = parts.transport.links.send
+        self._send = parts.transport.send_raft  # Renewals must overtake bulk transfers.
         self._probe_link = parts.transport.links.probe
         self._calls = parts.transport.calls
         self._members = parts.members

@@ -5,11 +5,13 @@
       SnapshotPiece(transfer, offset, data) ─▶ …      ◀─ SnapshotAck(transfer, bytes so far)
                                                       ◀─ SnapshotAck(transfer, size): verified
 
-Each piece is at most 64 KiB, and only a few pieces are in flight at a time, so a snapshot never
-delays Raft's own frames for long. A snapshot is passed to the Raft core only after it has been
-fully received and its digest has been verified.
+The pieces and the bytes in flight shrink on a slow link, so a snapshot never delays Raft's own
+frames for long. A transfer that stalls or loses its connection resumes at the last acknowledged
+byte, and the sender holds the data in memory, so newer snapshots don't affect it. A snapshot is
+passed to the Raft core only after it has been fully received and its digest has been verified.
 """
 
+from collections import deque
 from collections.abc import Callable
 from typing import Annotated
 
@@ -21,6 +23,7 @@ from microos._base.clock import Clock
 from microos._base.codec import Decoder, encode
 from microos._base.hashing import xxh3
 from microos._base.types import NodeId, RandomSource
+from microos._base.window import TransferWindow
 from microos._cluster.statistics import QueueStatistics
 from microos._net.wire import Channel
 from microos._storage.disk import Disk
@@ -28,10 +31,16 @@ from microos._storage.snapshot import decode_snapshot, read_snapshot_bytes
 from microos.errors import RemoteProtocolError, StorageError
 from microos.raft.messages import InstallSnapshot, check_mark
 
-WINDOW = 8
-"""The maximum number of pieces in flight, which amounts to 512 KiB."""
+WINDOW_MAX = 512 * limits.KIB
+"""The maximum number of bytes in flight."""
 
-PROGRESS_TIMEOUT = 5.0
+QUEUEING_DELAY = 0.4
+"""Seconds of queueing delay at which the window shrinks, so that background transfers yield."""
+
+RESEND_AFTER = 5.0
+"""Seconds without progress before the unacknowledged pieces are sent again."""
+
+PROGRESS_TIMEOUT = 60.0
 """Seconds without progress before a transfer is aborted. Raft then starts a new one."""
 
 _Data = Annotated[bytes, msgspec.Meta(max_length=limits.SNAPSHOT_CHUNK)]
@@ -141,18 +150,32 @@ class SnapshotTransfers:
     async def _stream(
         self, node_id: NodeId, transfer: int, data: bytes, outgoing: _OutgoingTransfer
     ) -> bool:
-        sent = 0
-        while outgoing.acknowledged < len(data):
-            while sent < min(len(data), outgoing.acknowledged + WINDOW * limits.SNAPSHOT_CHUNK):
-                piece = SnapshotPiece(transfer, sent, data[sent : sent + limits.SNAPSHOT_CHUNK])
+        window = TransferWindow(WINDOW_MAX, QUEUEING_DELAY)
+        in_flight: deque[tuple[int, float]] = deque()  # The end and send time of each piece.
+        sent, moved_at = 0, self._clock.now()
+        while (before := outgoing.acknowledged) < len(data):
+            sent = max(sent, before)
+            while sent < min(len(data), before + window.size):
+                size = min(limits.SNAPSHOT_CHUNK, window.size // 2)
+                piece = SnapshotPiece(transfer, sent, data[sent : sent + size])
                 if not self._send(node_id, Channel.SNAPSHOT, encode(piece)):
-                    return False
+                    break
                 sent += len(piece.data)
+                in_flight.append((sent, self._clock.now()))
             outgoing.moved = trio.Event()
-            with self._clock.timeout_at(self._clock.now() + PROGRESS_TIMEOUT) as scope:
+            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
                 await outgoing.moved.wait()
-            if scope.cancelled_caught or outgoing.acknowledged < 0:
-                return False
+            now = self._clock.now()
+            if outgoing.acknowledged > before:
+                moved_at = now
+                while in_flight and in_flight[0][0] <= outgoing.acknowledged:
+                    window.measure(in_flight.popleft()[1], now)
+                window.acknowledge(outgoing.acknowledged - before, sent - before)
+            elif outgoing.acknowledged <= 0 or now >= moved_at + PROGRESS_TIMEOUT:
+                return False  # Without any progress, the follower may have missed the offer.
+            else:
+                window, sent = TransferWindow(WINDOW_MAX, QUEUEING_DELAY), before
+                in_flight.clear()
         return True
 
     def receive(self, body: bytes, sender: NodeId) -> None:
@@ -169,8 +192,8 @@ class SnapshotTransfers:
                 self._drop_if_abandoned(self._incoming, -1)
             case SnapshotAck(transfer, size):
                 outgoing = self._outgoing.get(transfer)
-                if outgoing is not None:
-                    outgoing.acknowledged = size if size < 0 else max(outgoing.acknowledged, size)
+                if outgoing is not None and not 0 <= size <= outgoing.acknowledged:
+                    outgoing.acknowledged = size
                     outgoing.moved.set()
             case SnapshotPiece():
                 self._receive_piece(message, sender)
@@ -184,16 +207,20 @@ class SnapshotTransfers:
             return
         size = len(incoming.data)
         self._clock.call_at(
-            self._clock.now() + 2 * PROGRESS_TIMEOUT,
+            self._clock.now() + PROGRESS_TIMEOUT,
             lambda: self._drop_if_abandoned(incoming, size),
         )
 
     def _receive_piece(self, piece: SnapshotPiece, sender: NodeId) -> None:
         incoming = self._incoming
         if not incoming or incoming.offer.transfer != piece.transfer or incoming.sender != sender:
+            if piece.offset:  # This node has restarted or changed leaders since the offer.
+                self._send(sender, Channel.SNAPSHOT, encode(SnapshotAck(piece.transfer, -1)))
             return
         if piece.offset != len(incoming.data):
-            # An earlier chunk was lost when the connection dropped; let the sender time out.
+            # A piece or an acknowledgement was lost with its connection.
+            ack = SnapshotAck(piece.transfer, len(incoming.data))
+            self._send(sender, Channel.SNAPSHOT, encode(ack))
             return
         if len(incoming.data) + len(piece.data) > incoming.offer.size:
             self._incoming = None

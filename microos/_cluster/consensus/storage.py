@@ -79,6 +79,8 @@ class RaftStorage:
         self.unwritten: list[PersistBatch] = []
         self.compaction: SnapshotMark | None = None
         """The position of a newly written snapshot, up to which the next turn compacts the log."""
+        self.readers: dict[object, Callable[[], Index]] = {}
+        """For each state stream, a function that returns the next entry that it needs."""
         since_mark = Index(self._mark.index + 1 if self._mark else 1)
         self.bytes_since_mark = sum(map(entry_size, raft.log.slice(since_mark, machines.applied)))
         self.status: StorageStatus = "ok"
@@ -102,10 +104,14 @@ class RaftStorage:
                 self._on_status(status)
 
     def compact(self) -> None:
-        """Let the core drop the entries that the newest snapshot covers."""
+        """Let the core drop the entries that the newest snapshot covers and no stream needs."""
         mark, self.compaction = self.compaction, None
         assert mark is not None
-        first = self._raft.log.first_within(mark.index, self._settings.trailing_bytes)
+        log = self._raft.log
+        first = log.first_within(mark.index, self._settings.trailing_bytes)
+        if lagging := [index for read in self.readers.values() if (index := read()) < first]:
+            oldest = log.first_within(mark.index, self._settings.catch_up_bytes)
+            first = min((index for index in lagging if index >= oldest), default=first)
         self._raft.compact(mark, first)
 
     async def close(self) -> None:

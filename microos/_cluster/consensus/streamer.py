@@ -13,6 +13,9 @@ so that their cost doesn't grow with the number of followers. After each message
 them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
 read barrier from the stream's follower. An untrusted client also receives the handovers of
 contended locks in batches, unless it is waiting for a lock itself.
+
+Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
+a follower on a slow link needs only one snapshot.
 """
 
 from __future__ import annotations
@@ -91,6 +94,8 @@ class _StreamProgress(msgspec.Struct):
 
     position: Index
     """The last index that was sent on the stream or acknowledged by a command."""
+    snapshot: Index = Index(0)
+    """The index of the last snapshot that the stream started to send."""
     piggybacked: Index = Index(0)
     """The last index that was sent with the response to a command."""
     is_committing: bool = False
@@ -249,6 +254,9 @@ class StateStreamer:
                 await results.wait_arrived()
                 return b""
             stream = self._progress[call.caller] = _StreamProgress(position)
+            readers = group.consensus.storage.readers
+            if views is None:
+                readers[results] = lambda: Index(max(stream.position, stream.snapshot) + 1)
             try:
                 while True:
                     leader = await self._wait_leader(group)
@@ -259,6 +267,8 @@ class StateStreamer:
                         messages = self._next_views(group, views, client, leader)
                     stream.wanted = group.machines.applied  # A batch can span several messages.
                     for message, after in messages:
+                        if isinstance(message, FeedSnapshotChunk):
+                            stream.snapshot = message.index
                         await results.send(encode(message))
                         stream.position = after
                     if views is None:
@@ -267,6 +277,7 @@ class StateStreamer:
                         await self._wait_view_batch(group, stream, views)
                     await self._wait_due(group, stream, leader)
             finally:
+                readers.pop(results, None)
                 if self._progress.get(call.caller) is stream:
                     del self._progress[call.caller]
         return b""

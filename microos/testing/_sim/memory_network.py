@@ -11,6 +11,8 @@ To an application, streams behave like TCP:
 
 - Segments are reassembled in order, and at most 64 KiB of unread data is buffered in each
   direction.
+- A host in `MemoryNetwork.bottlenecks` receives at a limited rate, and its peers' sockets buffer
+  4 MiB, as Linux does.
 - A read may return any prefix of the available bytes.
 - A stream is reset if its data can't be delivered for 15 s.
 - A connection attempt is refused if nothing is listening, and hangs while the route is cut.
@@ -43,6 +45,9 @@ process.
 
 WINDOW = 64 * limits.KIB
 """The maximum number of bytes sent but not yet read, in each direction."""
+
+BOTTLENECK_WINDOW = 4 * limits.MIB
+BOTTLENECK_SEGMENT = 8 * limits.KIB
 
 DATAGRAM_LIMIT = 65_507
 """The maximum UDP payload over IPv4."""
@@ -77,6 +82,45 @@ class NetworkModel(Protocol):
         """Observe delivered data."""
 
 
+class Bottleneck:
+    """A slow link into one host. Streams share it equally, and datagrams bypass it.
+
+    Args:
+        rate: The bandwidth in bytes per second.
+    """
+
+    def __init__(self, rules: NetworkModel, rate: int) -> None:
+        self._rules = rules
+        self.rate = rate
+        self._queues: dict[object, deque[tuple[int, Callable[[], None]]]] = {}
+        self._turn = 0
+        """The bytes that the first stream in `_queues` has sent in its current turn."""
+
+    def carry(self, stream: object, size: int, deliver: Callable[[], None]) -> None:
+        """Call `deliver` once a segment of `size` bytes has crossed the link."""
+        is_idle = not self._queues
+        self._queues.setdefault(stream, deque()).append((size, deliver))
+        if is_idle:
+            self._start()
+
+    def _start(self) -> None:
+        size, _ = next(iter(self._queues.values()))[0]
+        self._rules.after(size * SECOND // self.rate, self._finish)
+
+    def _finish(self) -> None:
+        stream, queue = next(iter(self._queues.items()))
+        size, deliver = queue.popleft()
+        self._turn += size
+        if not queue or self._turn >= BOTTLENECK_SEGMENT:
+            del self._queues[stream]
+            self._turn = 0
+        if queue:
+            self._queues[stream] = queue
+        if self._queues:
+            self._start()
+        deliver()
+
+
 class MemoryNetwork:
     """The network between all hosts. `host()` returns the `Network` of one process."""
 
@@ -100,6 +144,8 @@ class MemoryNetwork:
         Such a host only receives datagrams from hosts to which it has sent one.
         """
         self._udp_flows: set[tuple[str, str]] = set()
+        self.bottlenecks: dict[str, Bottleneck] = {}
+        """The slow link into each host that has one."""
         self._hosts: dict[str, MemoryHost] = {}
         self._host_by_ip: dict[str, str] = {}
         self._host_by_address: dict[Address, str] = {}
@@ -447,7 +493,7 @@ class MemoryStream:
         view = memoryview(data)
         while view:
             self._require_open()
-            room = WINDOW - self._out.outstanding
+            room = self._out.room()
             if room <= 0:
                 await self._out.writers.park()
                 continue
@@ -458,7 +504,7 @@ class MemoryStream:
     def send_nowait(self, data: Buffer) -> int:
         if self.closed or self.broken:
             return 0
-        part = data[: WINDOW - self._out.outstanding]
+        part = data[: self._out.room()]
         if part:
             self._out.push(bytes(part))
         return len(part)
@@ -536,7 +582,7 @@ class _Direction:
 
     def __init__(self, source: MemoryStream, sink: MemoryStream) -> None:
         self.outstanding = 0
-        """The number of bytes written but not yet read, at most `WINDOW`."""
+        """The number of bytes written but not yet read."""
         self.readers = trio.lowlevel.ParkingLot()
         self.writers = trio.lowlevel.ParkingLot()
         self._source = source
@@ -556,15 +602,25 @@ class _Direction:
 
     # Sender.
 
+    def room(self) -> int:
+        """Return how many more bytes may be written."""
+        is_slow = self._to in self._source.host.hub.bottlenecks
+        return max(0, (BOTTLENECK_WINDOW if is_slow else WINDOW) - self.outstanding)
+
     def push(self, data: bytes | None) -> None:
-        """Send one segment; None marks the end of the stream."""
+        """Send data; None marks the end of the stream."""
         if self._is_swallowed:
             return
-        if data is not None:
-            self.outstanding += len(data)
-            assert self.outstanding <= WINDOW
-        self._send(self._sent, data, 0, 0)
-        self._sent += 1
+        bottleneck = self._source.host.hub.bottlenecks.get(self._to)
+        self.outstanding += len(data or b"")
+        if bottleneck is None or data is None:
+            self._send(self._sent, data, 0, 0)
+            self._sent += 1
+            return
+        for start in range(0, len(data), BOTTLENECK_SEGMENT):
+            part = data[start : start + BOTTLENECK_SEGMENT]
+            bottleneck.carry(self, len(part), partial(self._send, self._sent, part, 0, 0))
+            self._sent += 1
 
     def drop(self, *, acknowledged: bool) -> None:
         """Never deliver another segment, not even a reset."""

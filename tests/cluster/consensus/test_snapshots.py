@@ -15,7 +15,7 @@ from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.consensus.snapshots import (
-    WINDOW,
+    WINDOW_MAX,
     ReceivedSnapshot,
     SnapshotAck,
     SnapshotOffer,
@@ -24,7 +24,7 @@ from microos._cluster.consensus.snapshots import (
 )
 from microos._net.wire import BODY_MAX, Channel
 from microos._storage.memory import MemoryDisk
-from microos._storage.snapshot import encode_snapshot, write_snapshot
+from microos._storage.snapshot import drop_others, encode_snapshot, write_snapshot
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.raft.messages import InstallSnapshot
@@ -95,11 +95,11 @@ async def test_a_snapshot_arrives_intact_with_a_bounded_window() -> None:
     assert await wire.transfer()
 
     assert wire.arrived == [ReceivedSnapshot(MESSAGE, LEADER, STATE)]
-    # The offer and one full window precede the first response, and no more is ever in flight.
+    # The window starts with two pieces, and grows no further than its limit.
     kinds = [body[1] for body in wire.bodies]
-    assert kinds[: WINDOW + 2] == [1, *[2] * WINDOW, 3]
+    assert kinds[:4] == [1, 2, 2, 3]
     under_way = [kinds[:n].count(2) - kinds[:n].count(3) for n in range(len(kinds))]
-    assert max(under_way) == WINDOW
+    assert max(under_way) == WINDOW_MAX // limits.SNAPSHOT_CHUNK
     (queue,) = wire.follower.queues()
     assert (queue.size, queue.bound) == (0, limits.SNAPSHOT_MAX)
 
@@ -115,20 +115,36 @@ async def test_only_the_leader_can_send_a_snapshot(
 
 
 @pytest.mark.parametrize("lost", range(1, 12))
-async def test_a_lost_frame_aborts_the_transfer_and_the_next_one_succeeds(
+async def test_a_transfer_survives_any_lost_frame_after_its_first_piece(
     lost: int, autojump_clock: trio.testing.MockClock
 ) -> None:
     wire = await wire_with_snapshot()
     wire.lose = lambda number, body: number == lost
     ok = await wire.transfer()
-    # A later acknowledgement makes up for a lost one.
-    assert ok == bool(wire.arrived)
-    assert not ok or wire.bodies[lost - 1][1] == 3
+    assert ok == bool(wire.arrived) == (lost > 2)
     wire.arrived.clear()
     wire.lose = lambda number, body: False
 
     assert await wire.transfer()
     assert wire.arrived == [ReceivedSnapshot(MESSAGE, LEADER, STATE)]
+
+
+async def test_a_transfer_resumes_after_an_outage_and_outlives_its_file(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    wire = await wire_with_snapshot()
+    wire.lose = lambda number, body: number > 40 and trio.current_time() < 30.0
+
+    async def take_newer_snapshot() -> None:
+        await trio.sleep(1.0)
+        await drop_others(wire.leader._disk, None)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(take_newer_snapshot)
+        assert await wire.transfer()
+
+    assert wire.arrived == [ReceivedSnapshot(MESSAGE, LEADER, STATE)]
+    assert sum(map(len, wire.bodies)) < sum(map(len, STATE)) + 2 * WINDOW_MAX
 
 
 async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_rejected() -> None:
@@ -146,11 +162,11 @@ async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_rejected() -
         assert wire.waiting.pop()[1] == encode(SnapshotAck(offer.transfer, -1))
 
     assert wire.arrived == []
-    # Out-of-order pieces and pieces of unknown transfers are ignored.
-    wire.follower.receive(encode(SnapshotPiece(9, 0, b"x")), LEADER)
+    # The sender learns that its transfer is unknown, or where to resume it.
+    wire.follower.receive(encode(SnapshotPiece(9, 1, b"x")), LEADER)
     wire.follower.receive(encode(SnapshotOffer(4, MESSAGE, len(data), xxh3(data))), LEADER)
     wire.follower.receive(encode(SnapshotPiece(4, 1, b"x")), LEADER)
-    assert wire.waiting == []
+    assert [body for _, body in wire.waiting] == [encode(SnapshotAck(9, -1)), encode(SnapshotAck(4, 0))]
 
 
 async def test_more_bytes_than_offered_are_a_protocol_error() -> None:

@@ -1,0 +1,243 @@
+"""Nodes behind a slow link converge while writes continue, or say why they can't."""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+from typing import Any
+
+import pytest
+
+import microos
+from microos._cluster.diagnostics import HandoverIncomplete, NodeNotReady
+from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
+from tests.acceptance.test_admission import SETTINGS as TOKEN_SETTINGS
+from tests.acceptance.test_admission import form_cluster, is_ready
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+RATE = 100_000
+"""The slow link's bandwidth in bytes per second."""
+
+DOCUMENTS, DOCUMENT_SIZE = 20, 50_000
+SNAPSHOT_TIME = DOCUMENTS * DOCUMENT_SIZE / RATE
+SHORT_LOG = {"trailing_bytes": 100_000, "snapshot_after_bytes": 100_000}
+SETTINGS = microos.Settings.lan(raft=SHORT_LOG)
+NO_REPLICAS = SETTINGS.replace(ring={"participate": False}).ring
+
+ROLES: dict[str, dict[str, Any]] = {
+    "member": {},
+    "observer": {"raft": SETTINGS.replace(raft={"observer": True}).raft},
+    "client": {"client": True, "bootstrap": "join", "data_dir": None},
+}
+
+
+def system(role: str) -> Any:
+    return pytest.param(role, marks=pytest.mark.system)
+
+
+async def fill_config(cluster: Cluster) -> None:
+    random = Random(0)
+    for number in range(DOCUMENTS):
+        await cluster[0].config.set(f"doc{number}.text", random.randbytes(DOCUMENT_SIZE // 2).hex())
+
+
+async def keep_writing(cluster: Cluster, rate: int) -> None:
+    """Write `rate` bytes per second that every node receives, without enlarging the state."""
+    while True:
+        await cluster[0].config.set("clock.now", f"{cluster.now:<{rate // 4}}")
+        await cluster.sleep(0.25)
+
+
+def is_current(cluster: Cluster, number: int) -> bool:
+    return (
+        is_ready(cluster, number)
+        and cluster[number]._kernel.log.has_leader
+        and cluster.now - float(cluster[number].config.get("clock.now") or 0) < 1.0
+    )
+
+
+def notes(cluster: Cluster, kind: type) -> list[Any]:
+    return [note.what for note in cluster.notes if isinstance(note.what, kind)]
+
+
+def retained(cluster: Cluster) -> int:
+    """Return the size of the entries in the first node's memory."""
+    group = cluster[0]._kernel.log.member_group
+    assert group is not None
+    log = group.consensus.raft.log
+    return sum(len(entry.data) for entry in log.slice(log.first_index, log.last_index))
+
+
+def count_bytes(cluster: Cluster, number: int) -> list[int]:
+    """Return a list that receives the size of each segment that arrives at a machine."""
+    sizes: list[int] = []
+
+    def count(kind: str, sender: str, receiver: str, data: bytes) -> None:
+        if receiver == f"n{number}":
+            sizes.append(len(data))
+
+    cluster.rules.taps["bytes"] = count
+    return sizes
+
+
+async def assert_stays_current(cluster: Cluster, number: int) -> None:
+    for _ in range(20):
+        await cluster.sleep(0.25)
+        assert cluster[number]._kernel.log.has_leader
+    assert is_current(cluster, number)
+
+
+@pytest.mark.parametrize("role", ["member", system("observer"), "client"])
+def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await fill_config(cluster)
+        cluster.start_soon(partial(keep_writing, cluster, RATE // 2))
+        await cluster.sleep(3.0)
+        group = cluster[0]._kernel.log.group
+        assert group is not None
+        state = sum(map(len, group.machines.snapshot()))
+        cluster.throttle(1, RATE)
+        cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
+
+        # The writes take half of the link, so one snapshot costs twice its own transfer time.
+        await cluster.wait_until(lambda: is_current(cluster, 1), 3 * state / RATE)
+        await assert_stays_current(cluster, 1)
+
+        assert len(notes(cluster, SnapshotStarted)) == (role == "member")
+        assert not notes(cluster, FollowerTooSlow)
+        assert retained(cluster) < 300_000
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_an_untrusted_client_catches_up_with_its_views() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await fill_config(cluster)
+        cluster.start_soon(partial(keep_writing, cluster, RATE // 4))
+        token = await cluster[0].auth.cluster.create_join_token(client=True)
+        cluster.throttle(1, RATE)
+        cluster.start(1, seeds=(), join_token=token, client=True, ring=NO_REPLICAS)
+
+        await cluster.wait_until(lambda: is_current(cluster, 1), 3 * SNAPSHOT_TIME)
+        await assert_stays_current(cluster, 1)
+
+    run_cluster(scenario, 2, first=0, settings=TOKEN_SETTINGS)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("role", ["member", "client"])
+def test_a_link_that_is_slower_than_the_writes_is_reported_and_cannot_pin_the_log(
+    role: str,
+) -> None:
+    limit = 2_000_000
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start_soon(partial(keep_writing, cluster, 2 * RATE))
+        await cluster.sleep(3.0)
+        cluster.throttle(1, RATE)
+        cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
+
+        for _ in range(40):
+            await cluster.sleep(1.0)
+            assert retained(cluster) < limit + 300_000
+
+        assert any("more bandwidth" in note.reason for note in notes(cluster, NodeNotReady))
+        assert bool(notes(cluster, FollowerTooSlow)) == (role == "member")
+
+    settings = SETTINGS.replace(raft={"catch_up_bytes": limit})
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("role", ["member", "client"])
+def test_a_node_that_dies_while_catching_up_releases_the_log(role: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await fill_config(cluster)
+        cluster.start_soon(partial(keep_writing, cluster, RATE // 2))
+        cluster.throttle(1, RATE)
+        cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
+        await cluster.wait_until(lambda: retained(cluster) > 400_000, 2 * SNAPSHOT_TIME)
+
+        cluster.crash(1, silent=True)
+
+        await cluster.wait_until(lambda: retained(cluster) < 300_000, 40.0)
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_an_entry_that_takes_longer_than_every_timeout_is_streamed_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(1, ring=NO_REPLICAS, **ROLES["client"])
+        await cluster.wait_until(lambda: is_ready(cluster, 1), 10.0)
+        cluster.throttle(1, RATE // 2)
+        sizes = count_bytes(cluster, 1)
+
+        await cluster[0].config.set("large.text", "x" * 600_000)
+        cluster.start_soon(partial(keep_writing, cluster, 100))
+        await cluster.sleep(6.0)
+        assert not cluster[1]._kernel.log.has_leader, "the state must be reported as stale"
+        await cluster.wait_until(lambda: is_current(cluster, 1), 10.0)
+
+        assert sum(sizes) < 700_000
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=microos.Settings.lan())
+
+
+@pytest.mark.system
+def test_bulk_transfers_leave_room_for_heartbeats_and_leases() -> None:
+    """A voter returns to a backlog of entries, event chunks and replicas, and holds a lock."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
+        slow = next(n for n in (1, 2) if n != cluster.leader())
+        cluster.crash(slow)
+        bucket = cluster[0].kv.bucket("photos", bytes)
+        for number in range(40):
+            await cluster[0].event.topic("photo.taken", bytes).publish(bytes(90_000))
+            await bucket.put_many({f"{number}/{part}": bytes(10_000) for part in range(6)})
+        cluster.start_soon(partial(keep_writing, cluster, RATE // 4))
+        cluster.throttle(slow, RATE)
+        cluster.restart(slow)
+        await cluster.wait_until(lambda: is_ready(cluster, slow), 60.0)
+        node = cluster[slow]
+        assert node._kernel.readiness.missing_data()
+
+        async with node.sync.lock("ledger", ttl=5.0) as lease:
+            for _ in range(600):
+                await cluster.sleep(0.25)
+                lease.check()
+                assert node._kernel.log.has_leader
+                if not node._kernel.readiness.missing_data():
+                    break
+
+        assert node._kernel.readiness.missing_data() == ""
+        assert len(notes(cluster, SnapshotStarted)) == 1
+
+    run_cluster(scenario, 3, settings=SETTINGS)
+
+
+@pytest.mark.system
+def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for _ in range(40):
+            await cluster[0].event.topic("photo.taken", bytes).publish(bytes(100_000))
+        cluster.throttle(1, RATE)
+        cluster.start(1)
+        await cluster.wait_until(lambda: is_ready(cluster, 1), 30.0)
+
+        await cluster.stop(0)
+
+        assert not notes(cluster, HandoverIncomplete)
+        assert cluster[1]._kernel.readiness.missing_data() == ""
+
+    settings = SETTINGS.replace(ring={"participate": False}, shutdown={"stall_timeout": 5.0})
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
