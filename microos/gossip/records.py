@@ -24,7 +24,7 @@ from microos.gossip.messages import (
     RecordPart,
     RecordPull,
 )
-from microos.gossip.state import AnnouncementSigner, GossipState
+from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded
 
 PULL_SPREAD = 0.05
 """Maximum random delay before a record is fetched, in seconds."""
@@ -50,6 +50,8 @@ class PendingPull(msgspec.Struct):
     body: bytearray = msgspec.field(default_factory=bytearray)
     has_started: bool = False
     """False while the transfer is waiting for room in the memory budget."""
+    asked: tuple[NodeId, float] | None = None
+    """The recipient and the time of the outstanding request."""
 
     def add(self, offset: int, part: bytes) -> bool:
         """Append `part` if it is the next expected chunk, and return whether it was accepted."""
@@ -73,6 +75,8 @@ class RecordFetcher:
         """Total size of the records whose transfer has started."""
         self._next_drop = -inf
         """The earliest time at which records of departed members may be evicted again."""
+        self._delivered: dict[NodeId, tuple[float, float]] = {}
+        """For each source, when its latest part was requested and when it arrived."""
 
     @property
     def is_busy(self) -> bool:
@@ -99,10 +103,18 @@ class RecordFetcher:
                 return
             pull.has_started = True
             self._reserved += pull.size
-        self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
-        # If this request times out, fall back to fetching the record from its owner.
-        pull.source = owner
+        if not self._is_queued(pull, now):
+            self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
+            # If this request times out, fall back to fetching the record from its owner.
+            pull.asked, pull.source = (pull.source, now), owner
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
+
+    def _is_queued(self, pull: PendingPull, now: float) -> bool:
+        """Return whether a slow link is still delivering the parts that were requested earlier."""
+        if pull.asked is None:
+            return False
+        asked_at, arrived_at = self._delivered.get(pull.asked[0], (inf, -inf))
+        return asked_at <= pull.asked[1] and now < arrived_at + self._state.settings.exchange_timeout
 
     def _has_room(self, size: int, now: float) -> bool:
         """Return whether a record of `size` bytes fits in the memory budget.
@@ -129,6 +141,8 @@ class RecordFetcher:
             self._state.timers.cancel(("pull", node_id))
             if pull.has_started:
                 self._reserved -= pull.size
+        if not self._pulls:
+            self._delivered.clear()
 
     def on_record_pull(
         self, request: RecordPull, sender: GossipSender, node_id: NodeId, now: float
@@ -152,11 +166,15 @@ class RecordFetcher:
         if part.size == 0:
             # If even the owner can't supply the record, the record has been superseded and a newer
             # update will follow.
+            pull.asked = None
             soon = PULL_SPREAD if node_id != part.node_id else self._state.settings.probe_interval
             self._state.timers.set(("pull", part.node_id), now + soon)
             return
         if not pull.add(part.offset, part.body):
             return
+        if pull.asked is not None:
+            put_bounded(self._delivered, node_id, (pull.asked[1], now))
+            pull.asked = None
         if not pull.is_complete:
             pull.source = node_id
             self.on_pull(part.node_id, now)

@@ -11,6 +11,7 @@ import pytest
 import microos
 from microos._cluster.diagnostics import HandoverIncomplete, NodeNotReady
 from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
+from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS as TOKEN_SETTINGS
 from tests.acceptance.test_admission import form_cluster, is_ready
 from tests.sim.scenario import Cluster, run_cluster
@@ -241,3 +242,28 @@ def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> N
 
     settings = SETTINGS.replace(ring={"participate": False}, shutdown={"stall_timeout": 5.0})
     run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
+
+
+@pytest.mark.system
+def test_a_large_catalog_is_fetched_once() -> None:
+    def services(number: int) -> list[Service]:
+        padding = {f"key{key}": "x" * 200 for key in range(20)}
+        return [Service(f"shop{number}x{n}", metadata=padding) for n in range(20 * (number < 5))]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(5.0)
+        catalog = sum(len(member.record) for member in cluster[0]._kernel.members.all())
+        cluster.throttle(5, catalog // 15)
+        sizes = count_bytes(cluster, 5)
+        cluster.start(5, ring=NO_REPLICAS, **ROLES["client"])
+        await cluster.machines[5].opened.wait()
+
+        members = cluster[5]._kernel.members
+        await cluster.wait_until(lambda: sum(len(m.record) for m in members.all()) >= catalog, 25.0)
+        await cluster.sleep(10.0)
+        print(catalog, sum(sizes))
+
+        assert sum(sizes) < 1.4 * catalog
+
+    run_cluster(scenario, 6, first=5, settings=SETTINGS, services=services)
