@@ -92,11 +92,11 @@ class Bottleneck:
     def __init__(self, rules: NetworkModel, rate: int) -> None:
         self._rules = rules
         self.rate = rate
-        self._queues: dict[object, deque[tuple[int, Callable[[], None]]]] = {}
+        self._queues: dict[_Direction, deque[tuple[int, Callable[[], None]]]] = {}
         self._turn = 0
         """The bytes that the first stream in `_queues` has sent in its current turn."""
 
-    def carry(self, stream: object, size: int, deliver: Callable[[], None]) -> None:
+    def carry(self, stream: _Direction, size: int, deliver: Callable[[], None]) -> None:
         """Call `deliver` once a segment of `size` bytes has crossed the link."""
         is_idle = not self._queues
         self._queues.setdefault(stream, deque()).append((size, deliver))
@@ -111,6 +111,8 @@ class Bottleneck:
         stream, queue = next(iter(self._queues.items()))
         size, deliver = queue.popleft()
         self._turn += size
+        if stream._dead:  # A reset empties the sender's socket buffer.
+            queue.clear()
         if not queue or self._turn >= BOTTLENECK_SEGMENT:
             del self._queues[stream]
             self._turn = 0
