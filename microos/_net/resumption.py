@@ -134,7 +134,9 @@ class ReplayBuffer:
             self._replaced.pop(0).abort()
         self._replaced.append(old)
         self.is_switching, self._header, self._skipped = True, b"", 0
-        return b"".join((self.start.to_bytes(OFFSET_SIZE), *self._chunks))
+        # On a slow link, repeating the received part of a large write could take seconds.
+        offset = min(max(self.start, peer_received), self.sent)
+        return offset.to_bytes(OFFSET_SIZE) + b"".join(self._chunks)[offset - self.start :]
 
     def skip_replayed(self, data: bytes) -> bytes:
         """Return the part of a new stream's input that hasn't been received before.
@@ -488,7 +490,10 @@ class ConnectionWatchdog:
     # Shared by both ends.
 
     def _is_receiving(self) -> bool:
-        return self._clock.now() < self._replay.received_at + self._links.timeouts.urgent_probe
+        # A congested link has long round trips, and also long gaps between its segments.
+        timeouts = self._links.timeouts
+        gap_max = max(timeouts.urgent_probe, min(self._round_trip, timeouts.routine_probe))
+        return self._clock.now() < self._replay.received_at + gap_max
 
     def _switch(self, new: HandshakeConnection, peer_received: int) -> None:
         new.is_handed_over = True

@@ -114,7 +114,9 @@ class RecordFetcher:
         if pull.asked is None:
             return False
         asked_at, arrived_at = self._delivered.get(pull.asked[0], (inf, -inf))
-        return asked_at <= pull.asked[1] and now < arrived_at + self._state.settings.exchange_timeout
+        return (
+            asked_at <= pull.asked[1] and now < arrived_at + self._state.settings.exchange_timeout
+        )
 
     def _has_room(self, size: int, now: float) -> bool:
         """Return whether a record of `size` bytes fits in the memory budget.

@@ -341,7 +341,9 @@ class CompositeMachine:
             chunks += list(_encode_chunks(number, version, view)) or empty
         return chunks
 
-    def load_views(self, chunks: Iterable[bytes], expand: Callable[[int, bytes], bytes]) -> tuple[tuple[int, object], ...]:
+    def load_views(
+        self, chunks: Iterable[bytes], expand: Callable[[int, bytes], bytes]
+    ) -> tuple[tuple[int, object], ...]:
         """Load the result of `view_chunks`, and return the events for the changed state machines.
 
         Args:

@@ -552,7 +552,9 @@ class Raft:
             case HeartbeatRequest():
                 if self._accept_leader(sender):
                     self._commit_from_heartbeat(message.commit, sender)
-                    self._out.send(sender, HeartbeatResponse(self.term, message.round, message.sent_ms))
+                    self._out.send(
+                        sender, HeartbeatResponse(self.term, message.round, message.sent_ms)
+                    )
             case InstallSnapshot():
                 if self._accept_leader(sender):
                     self._receive_snapshot(message.mark, sender)
@@ -561,7 +563,9 @@ class Raft:
             case HeartbeatResponse():
                 if self.leadership is not None and self._is_member(sender):
                     now_ms = self.leadership.age_ms(self._now)
-                    self.leadership.replication.on_heartbeat_response(sender, message.sent_ms, now_ms)
+                    self.leadership.replication.on_heartbeat_response(
+                        sender, message.sent_ms, now_ms
+                    )
                     self._reads.echo(sender, message.round)
                     self._confirm_reads()
             case TimeoutNow():

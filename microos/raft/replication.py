@@ -27,7 +27,12 @@ from collections.abc import Callable
 from microos._base.types import Index, NodeId, Term
 from microos._base.window import TransferWindow
 from microos.raft.configuration import voters
-from microos.raft.diagnostics import FollowerProbeStarted, FollowerTooSlow, RaftDiagnostic, SnapshotStarted
+from microos.raft.diagnostics import (
+    FollowerProbeStarted,
+    FollowerTooSlow,
+    RaftDiagnostic,
+    SnapshotStarted,
+)
 from microos.raft.entry import Configuration, RaftEntry
 from microos.raft.log import RaftLog, entry_size
 from microos.raft.messages import AppendRequest, AppendResponse, InstallSnapshot

@@ -32,7 +32,6 @@ from microos.ring.messages import (
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
 
-
 WINDOW_MAX = 8 * limits.MIB
 """The maximum number of bytes requested from one owner at a time."""
 
@@ -175,7 +174,9 @@ class SlotTransfer:
         digest = replica.store.digest(self.slot)
         self._send_to(ListSlotRequest, self.slot, digest, self._after)
 
-    def _send_to(self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object, entries: int = 0) -> None:
+    def _send_to(
+        self, kind: type[ListSlotRequest | FetchKeysRequest], *fields: object, entries: int = 0
+    ) -> None:
         self._request = kind, fields
         self._pacer.submit(self, entries)
 
@@ -325,7 +326,9 @@ class SlotPull(SlotTransfer):
         if self.anti_entropy.may_fetch(self, now):
             self._is_fetching = True
             names = tuple(self._to_fetch[: limits.KV_PAGE_NAMES])
-            self._send_to(FetchKeysRequest, self.slot, names, self._pacer.page_bytes, entries=len(names))
+            self._send_to(
+                FetchKeysRequest, self.slot, names, self._pacer.page_bytes, entries=len(names)
+            )
 
     def _end(self, listing: ListSlotResponse, now: float) -> None:
         first = self._first or listing

@@ -52,7 +52,16 @@ Their callers would only request the same data again, which could never succeed 
 class CallLane:
     """The flow-control state for one class of calls on a connection, in both directions."""
 
-    __slots__ = ("backlog", "endpoint", "received_at", "responses", "running", "slots", "used", "waiting")
+    __slots__ = (
+        "backlog",
+        "endpoint",
+        "received_at",
+        "responses",
+        "running",
+        "slots",
+        "used",
+        "waiting",
+    )
 
     def __init__(self, endpoint: str, slots: int) -> None:
         self.endpoint = endpoint

@@ -247,8 +247,14 @@ def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> N
 @pytest.mark.system
 def test_a_large_catalog_is_fetched_once() -> None:
     def services(number: int) -> list[Service]:
-        padding = {f"key{key}": "x" * 200 for key in range(20)}
-        return [Service(f"shop{number}x{n}", metadata=padding) for n in range(20 * (number < 5))]
+        shop = Service(f"shop{number}")
+        for endpoint in range(500 * (number < 5)):
+
+            async def handler() -> None: ...
+
+            handler.__name__ = f"endpoint{endpoint}_{'x' * 80}"
+            shop.rpc(handler)
+        return [shop] * (number < 5)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -262,7 +268,6 @@ def test_a_large_catalog_is_fetched_once() -> None:
         members = cluster[5]._kernel.members
         await cluster.wait_until(lambda: sum(len(m.record) for m in members.all()) >= catalog, 25.0)
         await cluster.sleep(10.0)
-        print(catalog, sum(sizes))
 
         assert sum(sizes) < 1.4 * catalog
 

@@ -216,7 +216,9 @@ class MemberGroup:
         members, other = self._parts.members, leader if leader != self._node else None
         raft = self.consensus.raft
         if other and (self.snapshots.received or raft.leader_commit > raft.log.last_index):
-            return f"this node is catching up with leader {members.gossip.name_of(other)}; {SLOW_LINK}"
+            return (
+                f"this node is catching up with leader {members.gossip.name_of(other)}; {SLOW_LINK}"
+            )
         views = members.adverts.group()
         return explain_unavailability(other, configuration, members.all(), views, members.former)
 

@@ -147,7 +147,11 @@ class StreamActivity:
 
     @property
     def is_receiving(self) -> bool:
-        return self._clock.now() < self.received_at + MEMBER_TIMEOUT
+        """Whether data has just arrived, or the rest of a large message can still be expected."""
+        is_expected = self.is_lagging or self.received_at > self.message_at
+        return self._clock.now() < self.received_at + (
+            STALL_TIMEOUT if is_expected else MEMBER_TIMEOUT
+        )
 
 
 class ClientGroup:
@@ -390,7 +394,12 @@ class ClientGroup:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
             started = self._probed_at = self._clock.now()
-            reply = await self._calls.attempt(member, PROBE, b"", started + STALL_TIMEOUT)
+            try:
+                reply = await self._calls.attempt(member, PROBE, b"", started + STALL_TIMEOUT)
+            except MicroosError:
+                if self._clock.now() < started + STALL_TIMEOUT or not stream.is_receiving:
+                    raise
+                continue  # The response is queued behind a very large entry.
             index = decode_index(reply.body)
             while self.machines.applied < index:
                 stalls_at = max(started, stream.received_at) + STALL_TIMEOUT
@@ -416,13 +425,17 @@ class ClientGroup:
 
     async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId, token: str) -> None:
         chunks: list[bytes] = []
-        size = 0
+        size, started_at = 0, inf
         expand = partial(expand_view, {})
         async for message in feed:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
             match message:
                 case FeedSnapshotChunk():
+                    if not chunks:
+                        started_at = self._clock.now()
+                    elif self._clock.now() > started_at + MEMBER_TIMEOUT and not self._is_added:
+                        self.stream.is_lagging, self.leader = True, None  # It is outdated already.
                     chunks.append(message.data)
                     size += len(message.data)
                     if size > limits.SNAPSHOT_MAX:

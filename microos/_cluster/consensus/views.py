@@ -35,7 +35,10 @@ DEPTH_MAX = 4
 _CONTAINERS = {
     **{0x90 + count: (1, 1) for count in range(16)},
     **{0x80 + count: (1, 2) for count in range(16)},
-    **{0xDC: (3, 1), 0xDD: (5, 1), 0xDE: (3, 2), 0xDF: (5, 2)},
+    0xDC: (3, 1),
+    0xDD: (5, 1),
+    0xDE: (3, 2),
+    0xDF: (5, 2),
 }
 """The header size and the values per element of MessagePack's arrays and maps, by type byte."""
 

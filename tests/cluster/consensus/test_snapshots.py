@@ -166,7 +166,10 @@ async def test_a_snapshot_that_does_not_match_its_digest_or_mark_is_rejected() -
     wire.follower.receive(encode(SnapshotPiece(9, 1, b"x")), LEADER)
     wire.follower.receive(encode(SnapshotOffer(4, MESSAGE, len(data), xxh3(data))), LEADER)
     wire.follower.receive(encode(SnapshotPiece(4, 1, b"x")), LEADER)
-    assert [body for _, body in wire.waiting] == [encode(SnapshotAck(9, -1)), encode(SnapshotAck(4, 0))]
+    assert [body for _, body in wire.waiting] == [
+        encode(SnapshotAck(9, -1)),
+        encode(SnapshotAck(4, 0)),
+    ]
 
 
 async def test_more_bytes_than_offered_are_a_protocol_error() -> None:
