@@ -138,6 +138,7 @@ class Kernel:
         self.shutdown.on_leave(client.leave)
 
     def _connect_parts(self) -> None:
+        self.transport.log_holders = self.members.with_log
         self.machines.register(self.ring.machine, self.ring.report_event)
         if self.admission is not None:
             self.machines.register(self.admission.registry, self.admission.on_event)

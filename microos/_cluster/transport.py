@@ -34,6 +34,7 @@ from microos._cluster.tasks import NodeTasks
 from microos._cluster.telemetry import NodeTelemetry
 from microos._net.diagnostics import (
     DialFailed,
+    DialResult,
     DuplicateNodeId,
     ForeignTraffic,
     LinkDiagnostic,
@@ -48,11 +49,12 @@ from microos._security.access import Authorizer
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
-from microos.gossip.members import CLIENT, OBSERVER, LocalMember
+from microos.gossip.members import CLIENT, LEAF, OBSERVER, LocalMember
 from microos.settings import DerivedTimeouts
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys
+    from microos._cluster.rendezvous import Rendezvous
 
 DUPLICATE_EXIT_DELAY = 0.2
 """Seconds that a duplicate process delays its exit, so that the original receives its `Hello`."""
@@ -88,6 +90,8 @@ class NodeTransport:
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""
         self._is_copy = False
+        self._rendezvous: Rendezvous | None = None
+        self.log_holders: Callable[[], Sequence[NodeId]] = tuple
         self.receivers: dict[Channel, Callable[[bytes, NodeId], None]] = {}
         """Handlers for the role-dependent channels. Frames without a handler are dropped."""
         self.calls = CallDriver(
@@ -113,6 +117,7 @@ class NodeTransport:
             random=local.runtime.random("links"),
             network=local.runtime.network,
             address_of=lambda node_id: self.gossip.address_of(node_id),
+            dial_leaf=self._dial_leaf,
             on_frame=self._frame,
             on_calls=self.calls.receive,
             on_diagnostic=self._on_link_diagnostic,
@@ -144,7 +149,8 @@ class NodeTransport:
 
     def _create_gossip(self) -> GossipDriver:
         local, settings = self._local, self._local.settings
-        labels = {CLIENT if settings.client else OBSERVER: ""} if local.never_holds_log else {}
+        role = {CLIENT: LEAF} if settings.client else {OBSERVER: ""}
+        labels = role if local.never_holds_log else {}
         return GossipDriver(
             runtime=local.runtime,
             core=Gossip(
@@ -164,6 +170,24 @@ class NodeTransport:
             on_diagnostic=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
         )
+
+    def _load_rendezvous(self) -> Rendezvous:
+        if self._rendezvous is None:
+            from microos._cluster.rendezvous import Rendezvous  # Few nodes ever need it.
+
+            self._rendezvous = Rendezvous(self._local, self._tasks, self.links)
+        return self._rendezvous
+
+    async def _dial_leaf(self, address: Address, node_id: NodeId) -> DialResult | None:
+        """Connect to a node with the help of others, or return None if it isn't a leaf."""
+        local, gossip = self._local, self.gossip
+        if local.is_untrusted or not gossip.is_leaf(node_id):
+            return None
+        # An untrusted client has no anchors, but it streams its state from a member with a log.
+        linked = self.log_holders() if is_untrusted(node_id) else gossip.core.anchors(node_id)
+        relays = [relay_id for relay_id in linked if relay_id != local.node_id]
+        own = None if gossip.is_leaf(local.node_id) else local.address
+        return await self._load_rendezvous().dial(address, node_id, relays, own)
 
     def send_raft(self, node_id: NodeId, channel: Channel, body: bytes) -> bool:
         # Send all Raft messages at urgent priority to preserve their order. They can't starve other
@@ -249,12 +273,16 @@ class NodeTransport:
         if channel == Channel.GOSSIP:
             address = self.gossip.address_of(node_id) or Address("", 0)
             self.gossip.receive(body, node_id, boot, address)
+        elif channel == Channel.RELAY:
+            self._load_rendezvous().receive(body, node_id)
         elif (receive := self.receivers.get(channel)) is not None:
             receive(body, node_id)
         else:
             self._counters["frames.too_early"] += 1
 
     def _on_link_diagnostic(self, diagnostic: LinkDiagnostic) -> None:
+        if self._rendezvous is not None and isinstance(diagnostic, LinkUp | LinkLost | DialFailed):
+            self._rendezvous.link_changed(diagnostic.node_id)
         match diagnostic:
             case LinkUp():
                 self.calls.link_up(diagnostic.node_id, diagnostic.boot, diagnostic.service)

@@ -95,6 +95,7 @@ class LinkManager:
         me: Returns this node's current `Hello`, whose node ID and boot ID never change.
         label: Hash of the cluster label.
         address_of: Returns a node's address, or None if it is unknown.
+        dial_leaf: Connects to a node that may not accept connections. Returns None for others.
         on_frame: Called synchronously with (channel, node_id, boot, body) for each frame, in order.
             Raising `RemoteProtocolError` closes the link.
         on_calls: Like `on_frame`, but called with (node_id, boot, bodies) for a batch of
@@ -122,6 +123,7 @@ class LinkManager:
     random: RandomSource
     network: Network
     address_of: Callable[[NodeId], Address | None]
+    dial_leaf: Callable[[Address, NodeId], Awaitable[DialResult | None]] | None = None
     on_frame: Callable[[Channel, NodeId, BootId, bytes], None]
     on_calls: Callable[[NodeId, BootId, list[bytes]], None]
     on_diagnostic: Callable[[LinkDiagnostic], None]
@@ -223,7 +225,13 @@ class LinkManager:
         peer.outbox.on_drained = on_drained
         return True
 
-    async def dial(self, address: Address, node_id: NodeId | None, timeout: float) -> DialResult:
+    async def dial(
+        self,
+        address: Address,
+        node_id: NodeId | None,
+        timeout: float,
+        stream: ByteStream | None = None,
+    ) -> DialResult:
         """Open a new connection to find out which node, if any, is listening at an address.
 
         The new connection becomes the link to that process. If a link already exists, the existing
@@ -234,6 +242,7 @@ class LinkManager:
             node_id: The expected node, or None to accept any node. If a different node responds,
                 the outcome is `rejected:other`.
             timeout: Timeout for the whole operation, in seconds.
+            stream: A tunnel to use instead of a TCP connection.
         """
         result = DialResult("timeout")
         if self._nursery is None or self._leaving or self._is_full():
@@ -241,7 +250,7 @@ class LinkManager:
         self._dialing += 1
         try:
             with self.clock.timeout_at(self.clock.now() + timeout):
-                result = await self._connect(address, node_id)
+                result = await self._connect(address, node_id, stream)
         finally:
             self._dialing -= 1
         self.counters["links.dialed" if result.outcome == "ok" else "links.dials_failed"] += 1
@@ -315,7 +324,7 @@ class LinkManager:
                 nursery.start_soon(self._watchdogs.run)
                 try:
                     for listener in listeners:
-                        nursery.start_soon(self._accept, listener, nursery)
+                        nursery.start_soon(self._accept, listener)
                     await trio.Event().wait()
                 finally:
                     # Other tasks may still call `send` while the links shut down.
@@ -327,7 +336,7 @@ class LinkManager:
             for connection in list(self._open):
                 self._drop(connection)
 
-    async def _accept(self, listener: StreamListener, nursery: trio.Nursery) -> None:
+    async def _accept(self, listener: StreamListener) -> None:
         while True:
             try:
                 stream = await listener.accept()
@@ -343,16 +352,20 @@ class LinkManager:
                     self._report_error(error)
                 await self.clock.sleep_until(self.clock.now() + ACCEPT_BACKOFF)
                 continue
-            if self._leaving or self._is_full():
-                self.counters["links.refused"] += 1
-                stream.abort()
-                continue
-            self.counters["links.accepted"] += 1
-            if len(self._handshakes) >= limits.HANDSHAKES_MAX:
-                self._drop_handshake()
-            connection = HandshakeConnection(stream)
-            self._open[connection] = self._handshakes[connection] = None
-            nursery.start_soon(self._handle_accepted, connection)
+            self.adopt(stream)
+
+    def adopt(self, stream: ByteStream) -> None:
+        """Serve an inbound connection, unless there are too many."""
+        if self._nursery is None or self._leaving or self._is_full():
+            self.counters["links.refused"] += 1
+            stream.abort()
+            return
+        self.counters["links.accepted"] += 1
+        if len(self._handshakes) >= limits.HANDSHAKES_MAX:
+            self._drop_handshake()
+        connection = HandshakeConnection(stream)
+        self._open[connection] = self._handshakes[connection] = None
+        self._nursery.start_soon(self._handle_accepted, connection)
 
     def _drop_handshake(self) -> None:
         """Drop the oldest handshake from the host that has the most handshakes in progress."""
@@ -492,7 +505,8 @@ class LinkManager:
         return peer
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
-        result = await self.dial(address, peer.node_id, self._watchdogs.dial_timeout)
+        result = await self.dial_leaf(address, peer.node_id) if self.dial_leaf else None
+        result = result or await self.dial(address, peer.node_id, self._watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:
             return
@@ -502,10 +516,12 @@ class LinkManager:
         if result.outcome != "ok":
             self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
 
-    async def _connect(self, address: Address, node_id: NodeId | None) -> DialResult:
+    async def _connect(
+        self, address: Address, node_id: NodeId | None, stream: ByteStream | None
+    ) -> DialResult:
         """Connect and perform the handshake, keeping the connection as the link if needed."""
         try:
-            connection = HandshakeConnection(await self.network.dial(address))
+            connection = HandshakeConnection(stream or await self.network.dial(address))
         except ConnectionRefusedError:
             return DialResult("refused")
         except ConnectionResetError:

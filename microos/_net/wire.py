@@ -95,6 +95,7 @@ class Channel(IntEnum):
     SNAPSHOT = 5
     CONTROL = 6
     RPC = 7
+    RELAY = 8
 
 
 BODY_MAX = {
@@ -106,6 +107,7 @@ BODY_MAX = {
     Channel.SNAPSHOT: 128 * limits.KIB,
     Channel.CONTROL: limits.RPC_FRAME_MAX,
     Channel.RPC: limits.RPC_FRAME_MAX,
+    Channel.RELAY: 128 * limits.KIB,
 }
 
 

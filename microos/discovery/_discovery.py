@@ -346,7 +346,8 @@ class Discovery(Handle):
                 f"{limits.RECORD_MAX} bytes; announce fewer services or simplify their schemas"
             )
         self._own = own
-        self._kernel.members.announce(data)
+        is_serving = any(record.endpoints or record.port for record in own.values())
+        self._kernel.members.announce(data, is_serving=is_serving)
 
     # Cluster-wide service catalog.
 

@@ -35,7 +35,7 @@ from microos.errors import LimitError, RejectedError
 from microos.gossip import diagnostics
 from microos.gossip.exchange import StateExchange
 from microos.gossip.leaving import GracefulLeave
-from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
+from microos.gossip.members import CLIENT, GossipMember, LocalMember, MemberFile, MemberState
 from microos.gossip.messages import (
     STATE_KINDS,
     AliveUpdate,
@@ -50,7 +50,9 @@ from microos.gossip.messages import (
     JoinRejection,
     LeftUpdate,
     LinkClosed,
+    LinkPacket,
     Message,
+    OpenLink,
     Ping,
     PingAck,
     PingNack,
@@ -58,8 +60,6 @@ from microos.gossip.messages import (
     PushPull,
     RecordPart,
     RecordPull,
-    StreamAck,
-    StreamPing,
     SuspectUpdate,
     UserState,
 )
@@ -69,11 +69,8 @@ from microos.gossip.reconnect import NO_RESPONSE, JoinOutcome
 from microos.gossip.records import RecordFetcher, record_hash
 from microos.gossip.rejoin import Rejoiner
 from microos.gossip.state import AnnouncementSigner, GossipState, put_bounded
-from microos.gossip.updates import UpdateHandler
+from microos.gossip.updates import NOTICE_INTERVAL, UpdateHandler
 from microos.settings import GossipSettings
-
-NOTICE_INTERVAL = 1.0
-"""Minimum seconds between `DeadNotice`s to a member that is marked dead but still sends packets."""
 
 STALL_RATIO = 0.5
 """How late a timer may fire, as a fraction of the probe interval.
@@ -156,8 +153,8 @@ class Gossip:
             BucketRecords: self._exchange.on_bucket_records,
             RecordPull: self._pulls.on_record_pull,
             RecordPart: self._pulls.on_record_part,
-            StreamPing: self._prober.on_stream_ping,
-            StreamAck: self._prober.on_stream_ack,
+            OpenLink: lambda *_: None,
+            LinkPacket: lambda packet, by, _, now: self.receive_batch(packet.messages, by, now),
             JoinRejection: self._exchange.on_join_rejection,
         }
         self._start(now)
@@ -283,8 +280,11 @@ class Gossip:
         state.save()
         self._leaving.start(now)
 
-    def announce(self, record: bytes, now: float) -> None:
+    def announce(self, record: bytes, now: float, *, is_serving: bool = True) -> None:
         """Replace this node's record and disseminate it to all members.
+
+        Args:
+            is_serving: Whether the record invites calls. If so, a leaf permanently joins the ring.
 
         Raises:
             LimitError: If `record` is longer than `limits.RECORD_MAX`.
@@ -299,6 +299,9 @@ class Gossip:
         hash = record_hash(record, self._state.signer)
         if hash == self._state.me.body_hash and record == self._state.me.body:
             return
+        if is_serving and self._state.me.is_leaf:
+            self._state.me.labels = self._state.me.labels | {CLIENT: ""}
+            self._state.table.changed(self._state.me)
         self._state.table.set_record(self._state.me, bytes(record), hash)
         self._state.me.announced_hash, self._state.me.announced_size = hash, len(record)
         if self._state.has_left:
@@ -371,13 +374,24 @@ class Gossip:
         me = self._state.me
         return {e.node_id: e.heard_at for e in self._state.table.entries.values() if e is not me}
 
+    def probed_regularly(self) -> list[NodeId]:
+        """Return the members that this node probes in every round. Cost: O(n)."""
+        state = self._state
+        if state.me.is_leaf or state.blocked_peers():
+            return []
+        return [e.node_id for e in state.table.live_entries() if e is not state.me]
+
+    def anchors(self, leaf_id: NodeId) -> list[NodeId]:
+        """Return the nodes to which a leaf keeps links."""
+        return self._state.table.anchors(leaf_id)
+
     def seeds_missing(self) -> dict[Address, JoinOutcome]:
         """Map each seed address that has no live member to its last join outcome."""
         state = self._state
         return {
             address: state.join_outcomes.get(address, NO_RESPONSE)
             for address in state.seeds
-            if not state.others_at(address)
+            if not state.is_occupied(address)
         }
 
     def _on_dial_completed(self, result: DialCompleted, now: float) -> None:
@@ -391,9 +405,10 @@ class Gossip:
         match result.outcome:
             case "ok":
                 self._on_dial_ok(result, joining, now)
-            case "refused" | "reset":
+            case "refused" | "reset" | "rejected:other":
                 for entry in self._state.others_at(address):
-                    self._prober.connection_refused(entry, now)
+                    if entry.node_id != result.node_id:
+                        self._prober.connection_refused(entry, now)
             case "timeout":
                 for entry in self._state.others_at(address):
                     self._prober.dial_timed_out(entry, now)
@@ -444,7 +459,7 @@ class Gossip:
             if now - entry.notified_at >= NOTICE_INTERVAL:
                 entry.notified_at = now
                 notice = DeadNotice(entry.incarnation, int(entry.state))
-                self._state.out.send(sender.address, notice)
+                self._state.out.send(sender.route, notice)
         elif digest is not None and not self._state.has_left:
             # Compare digests last, after the updates in the same datagram have been applied.
             state = self._state
@@ -487,9 +502,9 @@ class Gossip:
         assert self._state.me.state in (MemberState.ALIVE, MemberState.LEFT)
         assert self._state.me.incarnation <= self._state.reserved
         assert self._state.table.entries[self._state.me.node_id] is self._state.me
-        suspects = [
-            e.node_id for e in self._state.table.live_entries() if e.state is MemberState.SUSPECT
-        ]
+        entries = self._state.table.entries
+        assert self._state.udp_blocked.keys() <= entries.keys()
+        suspects = [e.node_id for e in entries.values() if e.state is MemberState.SUSPECT]
         assert sorted(suspects) == sorted(self._state.suspicions)
         for node, suspicion in self._state.suspicions.items():
             assert suspicion.incarnation == self._state.table.entries[node].incarnation

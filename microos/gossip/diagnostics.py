@@ -132,6 +132,13 @@ class UdpBlocked(msgspec.Struct, frozen=True, gc=False):
     _logged_as = ("warning", "udp_blocked")
 
     node_id: NodeId
+    hint: str = "gossip falls back to TCP; allow UDP in both directions on the cluster port"
+
+
+class UdpRestored(msgspec.Struct, frozen=True, gc=False):
+    """UDP reaches all members again, so gossip no longer uses TCP."""
+
+    _logged_as = ("info", "udp_restored")
 
 
 class GossipStalled(msgspec.Struct, frozen=True, gc=False):
@@ -182,6 +189,7 @@ GossipDiagnostic = (
     | IdentityConflict
     | ClusterMismatch
     | UdpBlocked
+    | UdpRestored
     | GossipStalled
     | DigestRepaired
     | JoinRejected

@@ -91,6 +91,8 @@ class StateExchange:
                     self._prober.investigate(holder, 2, now)
                 return
         self._merge(push.records, sender, node_id, now)
+        if self._state.me.is_leaf:
+            self._prober.open_monitor_links()
         if push.needs_reply:
             self.push_pull(node_id, needs_reply=False)
 
@@ -196,6 +198,8 @@ class StateExchange:
         disputed: list[DeadUpdate] = []
         for received in filter(self._updates.is_authentic, records):
             record = self._updates.clamp_leap(received, sender, now)
+            if self._updates.is_leaf_verdict(record, sender, now):
+                continue
             if isinstance(record, DeadUpdate) and self._disputes(record):
                 disputed.append(record)
             else:
@@ -232,8 +236,8 @@ class StateExchange:
                 due.append(record)
             else:
                 put_bounded(self._notified, record.node_id, (int(record.incarnation), now))
-                address = self._state.table.entries[record.node_id].address
-                self._state.out.send(address, DeadNotice(record.incarnation, int(MemberState.DEAD)))
+                notice = DeadNotice(record.incarnation, int(MemberState.DEAD))
+                self._state.send(self._state.table.entries[record.node_id], notice)
                 has_notified = True
         if has_notified:
             self._state.timers.set(("merge", node_id), now + MERGE_DELAY)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from microos._base.types import BootId
+from microos._base.types import Address, BootId
 from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry, MemberState
 from microos.gossip.prober import Prober
@@ -48,21 +48,24 @@ class GracefulLeave:
             if e.state is MemberState.LEFT and e is not state.me
         ]
         for entry in state.random.sample(left, min(LEFT_NOTIFIED_MAX, len(left))):
-            state.out.send(entry.address, state.own_announcement())
-        self._announce(peers, now)
+            if entry.node_id in state.linked or isinstance(state.route(entry), Address):
+                state.send(entry, state.own_announcement())
+        self._announce(peers, now, is_retry=False)
 
     def cancel(self) -> None:
         """Stop announcing the departure, because the node is rejoining."""
         self._pings = None
         self._state.timers.cancel(("leave", ""))
 
-    def _announce(self, peers: Sequence[MemberEntry], now: float) -> None:
+    def _announce(self, peers: Sequence[MemberEntry], now: float, *, is_retry: bool) -> None:
         assert self._pings is not None
         for peer in peers:
             seq = self._state.next_seq()
             self._pings[seq] = peer.boot
-            self._prober.ping(seq, peer.address, peer.boot, now)
-            self._state.out.send(peer.address, self._state.own_announcement())
+            # A short-lived node may not have noticed yet that UDP is blocked.
+            route = peer.node_id if is_retry else self._state.route(peer)
+            self._prober.ping(seq, route, peer.boot, now)
+            self._state.out.send(route, self._state.own_announcement())
         if not peers:
             self._done()
             return
@@ -79,7 +82,7 @@ class GracefulLeave:
         peers = [self._state.table.boots[boot] for boot in asked if boot in self._state.table.boots]
         # Skip members that have since left, because they will never acknowledge the announcement.
         peers = [peer for peer in peers if peer.state is not MemberState.LEFT]
-        self._announce(peers, now)
+        self._announce(peers, now, is_retry=True)
 
     def on_ack(self, seq: int, boot: BootId) -> None:
         """Count an ack if it is for a ping that carried the leave announcement."""

@@ -12,10 +12,14 @@ The table also maintains derived data: an index by boot ID, the digest, and a ri
 members ordered by the xxh64 hash of their node IDs. Each member monitors its two successors in the
 ring.
 
+A client that serves nothing is a *leaf*. It may be behind NAT, so its address means nothing and it
+stays out of the ring. Instead, it keeps links to its *anchors*, which every node derives from the
+table. They monitor the leaf and exchange updates with it.
+
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
 """
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 
@@ -50,6 +54,12 @@ leaps, are rate-limited.
 
 CLIENT = "client"
 """The label that marks a client node."""
+
+LEAF = "leaf"
+"""The value of the `CLIENT` label until the client first announces a service that can be called."""
+
+ANCHORS = 3
+"""The number of nodes to which a leaf keeps a link."""
 
 OBSERVER = "observer"
 """The label that marks a node that never joins the Raft group (`raft.observer`).
@@ -131,6 +141,11 @@ class GossipMember(msgspec.Struct, frozen=True):
     def is_client(self) -> bool:
         """Whether the member is a client node, which owns no keys and never votes."""
         return CLIENT in self.labels
+
+
+def is_leaf(labels: dict[str, str]) -> bool:
+    """Return whether these are the labels of a client that needs no inbound connections."""
+    return labels.get(CLIENT) == LEAF
 
 
 def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
@@ -218,6 +233,10 @@ class MemberEntry(msgspec.Struct, eq=False):
         """Whether the member is alive or suspect."""
         return self.state <= MemberState.SUSPECT
 
+    @property
+    def is_leaf(self) -> bool:
+        return is_leaf(self.labels)
+
     def overridden_by(self, incarnation: int, state: MemberState) -> bool:
         """Return whether an update with this incarnation and state overrides the entry."""
         return (incarnation, state) > (self.incarnation, self.state)
@@ -235,7 +254,13 @@ class GossipTable:
         """Total size of the records of all members."""
         self.digest = TableDigest()
         self.ring: list[tuple[int, NodeId]] = []
-        """The live members as sorted (xxh64 of node ID, node ID) pairs."""
+        """The live members other than leaves, as sorted (xxh64 of node ID, node ID) pairs."""
+        self.leaves: dict[NodeId, None] = {}
+        """The live leaves."""
+        self._hubs: list[tuple[int, NodeId]] | None = None
+        """The part of the ring from which anchors are chosen, computed on demand."""
+        self._anchored: dict[NodeId, list[NodeId]] = {}
+        """The cached results of `leaves_of`."""
         self.dead = 0
         """The number of dead members, not counting those that left."""
         self._members: tuple[GossipMember, ...] | None = None
@@ -243,7 +268,7 @@ class GossipTable:
     @property
     def size(self) -> int:
         """Number of alive and suspect members, including this node."""
-        return len(self.ring)
+        return len(self.ring) + len(self.leaves)
 
     def add(self, entry: MemberEntry) -> None:
         """Add a new member. Cost: O(log n) plus one memmove."""
@@ -253,24 +278,17 @@ class GossipTable:
             self.boots[entry.boot] = entry
         self.identify(entry, entry.name, entry.address)
         self.dead += entry.state is MemberState.DEAD
-        if entry.is_live:
-            insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
     def move(self, entry: MemberEntry, incarnation: int, state: MemberState, now: float) -> None:
         """Advance `entry` to a newer incarnation and state."""
         assert entry.overridden_by(incarnation, state)
-        was_live = entry.is_live
         self.dead -= entry.state is MemberState.DEAD
         if entry.state is not state:
             entry.since = now
         entry.incarnation, entry.state = Incarnation(incarnation), state
         entry.expiring = False
         self.dead += entry.state is MemberState.DEAD
-        if was_live and not entry.is_live:
-            del self.ring[bisect_left(self.ring, _ring_position(entry.node_id))]
-        elif entry.is_live and not was_live:
-            insort(self.ring, _ring_position(entry.node_id))
         self.changed(entry)
 
     def set_boot(self, entry: MemberEntry, boot: BootId) -> None:
@@ -309,6 +327,21 @@ class GossipTable:
         digest_hash = _digest_hash(entry)
         self.digest.replace(entry.node_id, entry.digest_hash, digest_hash)
         entry.digest_hash = digest_hash
+        self._place(entry)
+
+    def _place(self, entry: MemberEntry) -> None:
+        """Put a member in the ring, among the leaves or in neither, as its entry requires."""
+        node_id, position = entry.node_id, _ring_position(entry.node_id)
+        index = bisect_left(self.ring, position)
+        was = self.ring[index : index + 1] == [position], node_id in self.leaves
+        in_ring, in_leaves = entry.is_live and not entry.is_leaf, entry.is_live and entry.is_leaf
+        if was == (in_ring, in_leaves):
+            return
+        self.ring[index : index + was[0]] = [position] * in_ring
+        self.leaves.pop(node_id, None)
+        if in_leaves:
+            self.leaves[node_id] = None
+        self._hubs, self._anchored = None, {}
 
     def invalidate(self, entry: MemberEntry) -> None:
         """Invalidate the cached snapshot after a change that doesn't affect the digest."""
@@ -334,9 +367,28 @@ class GossipTable:
         return self._members
 
     def live_entries(self) -> Iterator[MemberEntry]:
-        """Yield alive and suspect members, including this node, in ring order."""
+        """Yield alive and suspect members, including this node, in ring order, without leaves."""
         for _, node_id in self.ring:
             yield self.entries[node_id]
+
+    def anchors(self, leaf_id: NodeId) -> list[NodeId]:
+        """Return a leaf's anchors: the members that follow it in the ring.
+
+        Observers and clients only stand in if no other member is alive, because they come and go.
+        """
+        if self._hubs is None:
+            transient = {CLIENT, OBSERVER}
+            stable = [p for p in self.ring if transient.isdisjoint(self.entries[p[1]].labels)]
+            self._hubs = stable or list(self.ring)
+        hubs = self._hubs
+        start = bisect_left(hubs, _ring_position(leaf_id))
+        return [hubs[(start + k) % len(hubs)][1] for k in range(min(ANCHORS, len(hubs)))]
+
+    def leaves_of(self, node_id: NodeId) -> list[NodeId]:
+        """Return the leaves that a member anchors. Cost: O(leaves) after a change, else O(1)."""
+        if node_id not in self._anchored:
+            self._anchored[node_id] = [n for n in self.leaves if node_id in self.anchors(n)]
+        return self._anchored[node_id]
 
     def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the alive and suspect members that listen at `address`."""
@@ -372,9 +424,9 @@ class GossipTable:
         assert fresh.buckets == self.digest.buckets
         assert fresh.total == self.digest.total
         assert fresh.count == self.digest.count
-        assert self.ring == sorted(
-            _ring_position(e.node_id) for e in self.entries.values() if e.is_live
-        )
+        live = [e for e in self.entries.values() if e.is_live]
+        assert self.ring == sorted(_ring_position(e.node_id) for e in live if not e.is_leaf)
+        assert self.leaves.keys() == {e.node_id for e in live if e.is_leaf}
         assert self.dead == sum(e.state is MemberState.DEAD for e in self.entries.values())
         for boot, entry in self.boots.items():
             assert entry.boot == boot

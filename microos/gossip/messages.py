@@ -1,12 +1,13 @@
 """Gossip messages for datagrams and links, and the results that the driver reports to the core.
 
 A message is a MessagePack array whose first element is its type. A datagram carries an array of
-messages, while a frame on a link carries just one.
+messages, while a frame on a link carries just one. Where UDP doesn't get through, a `LinkPacket`
+carries a datagram's payload over the link.
 
     in datagrams                           on links
     1 Ping          7 DeadUpdate           32 PushPull        36 RecordPart
-    2 PingAck       8 LeftUpdate           33 BucketDigests   37 StreamPing
-    3 PingNack      9 UserState            34 BucketRecords   38 StreamAck
+    2 PingAck       8 LeftUpdate           33 BucketDigests   37 OpenLink
+    3 PingNack      9 UserState            34 BucketRecords   38 LinkPacket
     4 PingReq      10 DeadNotice           35 RecordPull      39 JoinRejection
     5 AliveUpdate  11 DigestMessage
     6 SuspectUpdate
@@ -256,20 +257,8 @@ class RecordPart(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False)
     body: Annotated[bytes, Meta(max_length=limits.FRAME_SMALL)]
 
 
-class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
-    """A fallback probe that is sent over TCP.
-
-    If `seq` is 0, the message's sole purpose is to open a connection to a monitored member, so that
-    a crash is detected as soon as the connection breaks.
-    """
-
-    seq: U64
-
-
-class StreamAck(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
-    """Acknowledges a `StreamPing`."""
-
-    seq: U64
+class OpenLink(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
+    """Opens a link to a monitored member, so that a crash is detected as soon as it breaks."""
 
 
 class JoinRejection(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
@@ -295,14 +284,22 @@ DatagramMessage = (
     | DeadNotice
     | DigestMessage
 )
+
+
+class LinkPacket(msgspec.Struct, frozen=True, array_like=True, tag=38):
+    """The messages of a datagram, sent over TCP. Responses return the same way."""
+
+    messages: Annotated[list[DatagramMessage], Meta(max_length=limits.DATAGRAM_MESSAGES)]
+
+
 LinkMessage = (
     PushPull
     | BucketDigests
     | BucketRecords
     | RecordPull
     | RecordPart
-    | StreamPing
-    | StreamAck
+    | OpenLink
+    | LinkPacket
     | JoinRejection
 )
 
@@ -339,6 +336,10 @@ Result = DialCompleted | LinkClosed
 Message = DatagramMessage | LinkMessage | Result
 
 
+Route = Address | NodeId
+"""Where to send a packet: to an address by UDP, or to a node over its link."""
+
+
 class GossipSender(msgspec.Struct, frozen=True):
     """The sender of a message, according to its packet header or link."""
 
@@ -346,3 +347,8 @@ class GossipSender(msgspec.Struct, frozen=True):
     address: Address
     node_id: NodeId | None = None
     """Set only for link messages, where the handshake has identified the node."""
+
+    @property
+    def route(self) -> Route:
+        """The way back to the sender."""
+        return self.node_id or self.address

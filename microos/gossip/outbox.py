@@ -13,7 +13,7 @@ from microos._base.types import Address, NodeId
 from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, BroadcastQueue, pack
 from microos.gossip.diagnostics import GossipDiagnostic
 from microos.gossip.members import MemberFile
-from microos.gossip.messages import DatagramMessage, LinkMessage
+from microos.gossip.messages import DatagramMessage, LinkMessage, LinkPacket, Route
 
 
 class DialRequest(msgspec.Struct, frozen=True):
@@ -45,19 +45,19 @@ class GossipOutbox:
     def __init__(self, datagram_size: int) -> None:
         self.room = datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG - HEADER_SIZE
         """Maximum total size of the messages in one packet, in bytes."""
-        self._messages: dict[Address, list[bytes]] = {}
-        self._packets: list[tuple[Address, bytes]] = []
+        self._messages: dict[Route, list[bytes]] = {}
+        self._packets: list[tuple[Route, bytes]] = []
         self._streams: list[tuple[NodeId, LinkMessage]] = []
         self._dials: list[DialRequest] = []
         self._diagnostics: list[GossipDiagnostic] = []
         self.persist: MemberFile | None = None
 
-    def send(self, to: Address, message: DatagramMessage) -> None:
-        """Send a message by UDP, coalesced with others for the same address."""
-        if to.host:
+    def send(self, to: Route, message: DatagramMessage) -> None:
+        """Send a message in a packet, coalesced with others for the same destination."""
+        if isinstance(to, str) or to.host:
             self._messages.setdefault(to, []).append(encode(message))
 
-    def packet(self, to: Address, payload: bytes) -> None:
+    def packet(self, to: Route, payload: bytes) -> None:
         """Send a packet that is already encoded."""
         self._packets.append((to, payload))
 
@@ -75,13 +75,16 @@ class GossipOutbox:
 
     def take(self, queue: BroadcastQueue, limit: int) -> GossipEffects:
         """Return and clear all effects, filling free space in the packets from `queue`."""
-        datagrams: list[tuple[Address, bytes]] = []
-        for address, parts in self._messages.items():
-            self._pack(address, parts, queue, limit, datagrams)
-        datagrams += self._packets
+        packets: list[tuple[Route, bytes]] = []
+        for route, parts in self._messages.items():
+            self._pack(route, parts, queue, limit, packets)
+        packets += self._packets
+        for to, data in packets:
+            if isinstance(to, str):
+                self._streams.append((to, LinkPacket(msgspec.Raw(data))))  # type: ignore[arg-type]
         effects = GossipEffects(
             persist=self.persist,
-            datagrams=tuple(datagrams),
+            datagrams=tuple((to, data) for to, data in packets if isinstance(to, Address)),
             streams=tuple(self._streams),
             dials=tuple(self._dials),
             diagnostics=tuple(self._diagnostics),
@@ -92,19 +95,20 @@ class GossipOutbox:
 
     def _pack(
         self,
-        address: Address,
+        route: Route,
         parts: list[bytes],
         queue: BroadcastQueue,
         limit: int,
-        datagrams: list[tuple[Address, bytes]],
+        packets: list[tuple[Route, bytes]],
     ) -> None:
         packet: list[bytes] = []
         room = self.room
         for part in parts:
             if packet and (len(part) > room or len(packet) == MESSAGES_MAX):
-                datagrams.append((address, pack(packet)))
+                packets.append((route, pack(packet)))
                 packet, room = [], self.room
             packet.append(part)
             room -= len(part)
-        packet += queue.fill(room, count=MESSAGES_MAX - len(packet), limit=limit)
-        datagrams.append((address, pack(packet)))
+        if isinstance(route, Address):  # Links get each update exactly once (`GossipState._flood`).
+            packet += queue.fill(room, count=MESSAGES_MAX - len(packet), limit=limit)
+        packets.append((route, pack(packet)))

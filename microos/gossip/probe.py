@@ -22,6 +22,7 @@ from enum import IntEnum
 import msgspec
 
 from microos._base.types import Address, BootId, NodeId, RandomSource
+from microos.gossip.messages import Route
 from microos.settings import GossipSettings
 
 SAMPLES_MAX = 32
@@ -96,6 +97,8 @@ class PendingProbe(msgspec.Struct):
     """Relays that were asked to probe the target."""
     nacks: dict[BootId, None] = msgspec.field(default_factory=dict)
     """Relays that responded with a nack."""
+    uses_udp: bool = True
+    """False between a leaf and another node, where the link isn't just a fallback."""
     streamed: bool = False
     """Whether the target responded over TCP."""
 
@@ -105,7 +108,7 @@ class RelayedProbe(msgspec.Struct):
 
     seq: int
     """The sequence number of the requester's own probe."""
-    requester: Address
+    requester: Route
     target: BootId
 
 

@@ -4,6 +4,9 @@ A node sends one probe per protocol period, plus extra probes to members that ha
 whose connection broke. Failed probes are reported to `updates.py`, which decides the member's
 state.
 
+A probe falls back to the link, and a member that responds only there is pinged both ways until UDP
+reaches it again. A leaf and its anchors only use their links, and nobody else probes a leaf.
+
 Source: SWIM (DSN 2002), §3.1; Lifeguard (arXiv:1707.00788).
 """
 
@@ -21,12 +24,12 @@ from microos.gossip.messages import (
     EvidenceKind,
     GossipSender,
     NackReason,
+    OpenLink,
     Ping,
     PingAck,
     PingNack,
     PingReq,
-    StreamAck,
-    StreamPing,
+    Route,
 )
 from microos.gossip.probe import (
     PendingProbe,
@@ -43,6 +46,12 @@ UNHEALTHY_SCORE = 4
 """The health score at which a member stops being used as a relay and stops verifying deaths."""
 
 RELAYS_MAX = 256
+
+LEAF_SILENCE = 1.5
+"""Probe intervals without a message from a leaf after which its anchor probes it."""
+
+BLOCKED_MAX = 8
+"""The number of members without UDP above which routine probes open no further links."""
 
 DIAL_TIMEOUT_MIN = 0.05
 """Minimum timeout, in seconds, of a connection that is opened as a probe."""
@@ -76,8 +85,8 @@ class Prober:
         self.round_trips: dict[BootId, RoundTrips] = {}
         self.relays: dict[int, RelayedProbe] = {}
         self.investigations: dict[NodeId, FailureEvidence] = {}
-        self.udp_blocked: dict[NodeId, None] = {}
-        """Members that responded to their last probe only over TCP."""
+        self._has_warned = False
+        """Whether the current UDP outage has been reported."""
         self.monitor_links: list[NodeId] = []
         """Monitored members to which a link was opened."""
         self.dead_pings: dict[int, Address] = {}
@@ -88,8 +97,17 @@ class Prober:
         self._state.timers.set(("period", ""), now + self._state.settings.probe_interval * factor)
         if self._state.table.size < 2:
             return
-        monitored = self._state.table.successors(self._state.me.node_id, 2)
-        self._open_monitor_links(monitored)
+        self.open_monitor_links()
+        monitored, state = self.monitor_links, self._state
+        if state.me.is_leaf:
+            idle = [state.table.entries[n] for n in monitored if n not in self.probing]
+            for anchor in sorted(idle, key=lambda entry: entry.heard_at)[:1]:
+                self.probe(anchor, ProbePurpose.PERIODIC, now)
+            return
+        for node_id in state.table.leaves_of(state.me.node_id):
+            leaf = state.table.entries[node_id]
+            if now - leaf.heard_at >= LEAF_SILENCE * state.settings.probe_interval:
+                self.probe(leaf, ProbePurpose.PERIODIC, now)
         target = self._next_target(monitored)
         if target is None and self.schedule.is_over:
             me = self._state.me
@@ -102,21 +120,34 @@ class Prober:
     def _next_target(self, monitored: list[NodeId]) -> NodeId | None:
         def usable(node_id: NodeId) -> bool:
             entry = self._state.table.entries.get(node_id)
-            return entry is not None and entry.is_live and node_id not in self.probing
+            if entry is None or not entry.is_live or entry.is_leaf or node_id in self.probing:
+                return False
+            return node_id in monitored or self._is_in_reach(entry)
 
-        return self.schedule.next(monitored, self._state.table.size, usable)
+        return self.schedule.next(monitored, len(self._state.table.ring), usable)
 
-    def _open_monitor_links(self, monitored: list[NodeId]) -> None:
-        # Keep a connection open to each monitored member. If the member's process dies, the
-        # operating system closes the connection and we detect the failure immediately.
+    def _is_in_reach(self, entry: MemberEntry) -> bool:
+        """Return False if involving random members like this one would lead to a full TCP mesh."""
+        state = self._state
+        return entry.node_id in state.linked or len(state.blocked_peers()) < BLOCKED_MAX
+
+    def open_monitor_links(self) -> None:
+        """Keep a link to each monitored member, which its host closes as soon as it crashes."""
+        monitored = self._state.monitored()
         for node_id in monitored:
-            if node_id not in self.monitor_links:
-                self._state.out.stream(node_id, StreamPing(0))
+            if node_id in self.monitor_links:
+                continue
+            if self._state.me.is_leaf:
+                self._state.send_buckets(node_id)  # Catch up on what was flooded without the link.
+            else:
+                self._state.out.stream(node_id, OpenLink())
         self.monitor_links = monitored
 
     def probe(self, entry: MemberEntry, purpose: ProbePurpose, now: float) -> None:
         """Probe a member, or upgrade the purpose of its pending probe."""
         assert entry is not self._state.me
+        if not self._may_judge(entry):
+            return
         if (pending := self.probing.get(entry.node_id)) is not None:
             probe = self.probes[pending]
             probe.purpose = max(probe.purpose, purpose)
@@ -127,20 +158,35 @@ class Prober:
         wait = ack_timeout(high, self._state.awareness.lag(now), self._state.settings)
         verdict_at = now + verdict_after(wait, self._state.settings) * factor
         seq = self._state.next_seq()
+        uses_udp = not (entry.is_leaf or self._state.me.is_leaf)
         self.probes[seq] = PendingProbe(
-            seq, entry.node_id, entry.boot, entry.address, purpose, verdict_at
+            seq, entry.node_id, entry.boot, entry.address, purpose, verdict_at, uses_udp=uses_udp
         )
         self.probing[entry.node_id] = seq
         put_bounded(self.pinged, seq, (entry.boot, now))
-        self.ping(seq, entry.address, entry.boot, now)
+        self.ping_member(seq, entry, now)
         self._state.timers.set(("ack_timeout", seq), now + wait * factor)
         self._state.timers.set(("verdict", seq), verdict_at)
 
-    def ping(self, seq: int, address: Address, target: BootId, now: float) -> None:
+    def _may_judge(self, entry: MemberEntry) -> bool:
+        """Return whether this node's failure to reach a member would mean anything."""
+        table = self._state.table
+        return not entry.is_leaf or self._state.me.node_id in table.anchors(entry.node_id)
+
+    def ping_member(
+        self, seq: int, entry: MemberEntry, now: float, *, over_link: bool = False
+    ) -> None:
+        """Ping a member on its route, and also by UDP if that may have recovered."""
+        route = entry.node_id if over_link else self._state.route(entry)
+        if route != entry.address and not (entry.is_leaf or self._state.me.is_leaf):
+            self.ping(seq, entry.address, entry.boot, now)
+        self.ping(seq, route, entry.boot, now)
+
+    def ping(self, seq: int, route: Route, target: BootId, now: float) -> None:
         """Send a single ping."""
         digest = self._state.table.digest
         self._state.out.send(
-            address,
+            route,
             Ping(
                 seq,
                 target,
@@ -155,26 +201,32 @@ class Prober:
         # member can refute it within one round trip.
         entry = self._state.table.boots.get(target)
         if entry is not None and entry.state is MemberState.SUSPECT:
-            self._state.out.send(address, self._state.accusation(entry))
+            self._state.out.send(route, self._state.accusation(entry))
 
     def on_ack_timeout(self, seq: int, now: float) -> None:
         """Fall back to indirect probes and a TCP probe."""
         probe = self.probes.get(seq)
-        if probe is None:
+        if probe is None or probe.streamed:
             return
-        left = max(0.001, probe.verdict_at - now)
+        state, left = self._state, max(0.001, probe.verdict_at - now)
+        target = state.table.entries[probe.node_id]
 
         def can_relay(entry: MemberEntry) -> bool:
             return (
                 entry.state is MemberState.ALIVE
                 and entry.score < UNHEALTHY_SCORE
-                and entry.node_id != probe.node_id
+                and entry not in (target, state.me)
+                and (target.is_leaf or self._is_in_reach(entry))
             )
 
-        for relay in self._state.pick(self._state.settings.indirect_probes, can_relay):
+        relays = state.pick(state.settings.indirect_probes, can_relay)
+        if target.is_leaf:
+            anchors = map(state.table.entries.__getitem__, state.table.anchors(target.node_id))
+            relays += (anchor for anchor in anchors if can_relay(anchor) and anchor not in relays)
+        for relay in relays:
             probe.asked[relay.boot] = None
-            self._state.out.send(
-                relay.address,
+            state.send(
+                relay,
                 PingReq(
                     probe.seq,
                     probe.boot,
@@ -183,18 +235,20 @@ class Prober:
                     int(left * 1000.0),
                 ),
             )
-        if self._state.linked.get(probe.node_id) == probe.boot:
-            self._state.out.stream(probe.node_id, StreamPing(probe.seq))
-        else:
-            self._state.dial(probe.address, probe.node_id, left, "probe", now)
+        if target.is_leaf:
+            return
+        if state.linked.get(probe.node_id) != probe.boot:
+            state.dial(probe.address, probe.node_id, left, "probe", now)
+        elif state.route(target) == target.address:
+            self.ping(seq, probe.node_id, probe.boot, now)
 
     def on_verdict(self, seq: int, now: float) -> None:
         probe = self.end_probe(seq)
         entry = self._state.table.entries.get(probe.node_id)
         if probe.streamed:
-            if entry is not None and probe.node_id not in self.udp_blocked:
-                put_bounded(self.udp_blocked, probe.node_id, None)
-                self._state.out.emit(diagnostics.UdpBlocked(probe.node_id))
+            self._state.awareness.change(-1)
+            if probe.uses_udp:
+                self._mark_blocked(probe.node_id, now)
             return
         if not self._state.may_accuse(now):
             return
@@ -215,26 +269,48 @@ class Prober:
                 entry, entry.incarnation, self._state.me.node_id, EvidenceKind.SILENCE, now
             )
 
+    def _mark_blocked(self, node_id: NodeId, now: float) -> None:
+        state = self._state
+        if not self._has_warned:
+            self._has_warned = True
+            state.out.emit(diagnostics.UdpBlocked(node_id))
+        if node_id not in state.udp_blocked and state.repairs.start(now):
+            state.send_buckets(node_id)  # Either side may have missed updates until now.
+        state.udp_blocked[node_id] = None
+
+    def _mark_unblocked(self, node_id: NodeId) -> None:
+        state = self._state
+        state.udp_blocked.pop(node_id, None)
+        if self._has_warned and not state.blocked_peers():
+            self._has_warned = False
+            state.out.emit(diagnostics.UdpRestored())
+
     def on_ping(self, ping: Ping, sender: GossipSender, now: float) -> None:
         if ping.target != self._state.me.boot:
-            self._state.out.send(sender.address, PingNack(ping.seq, NackReason.NOT_ME))
-            self._state.out.send(sender.address, self._state.own_announcement())
+            self._state.out.send(sender.route, PingNack(ping.seq, NackReason.NOT_ME))
+            self._state.out.send(sender.route, self._state.own_announcement())
             return
         self._state.same_cluster(sender.boot, ping.cluster)
-        self._send_ack(ping.seq, sender.address, now)
+        self._send_ack(ping.seq, sender.route, now)
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
             self._state.set_score(entry, ping.score)
             if entry.state is MemberState.SUSPECT:
-                self._state.out.send(sender.address, self._state.accusation(entry))
+                self._state.out.send(sender.route, self._state.accusation(entry))
 
     def on_ack(self, ack: PingAck, sender: GossipSender, now: float) -> None:
         self._state.same_cluster(sender.boot, ack.cluster)
         entry = self._state.table.boots.get(sender.boot)
         if entry is not None:
             self._state.set_score(entry, ack.score)
+        probe = self.probes.get(ack.seq)
+        is_udp = sender.node_id is None
         pinged = self.pinged.get(ack.seq)
-        if pinged is not None and pinged[0] == sender.boot:
+        if pinged is not None and pinged[0] == sender.boot and entry is not None and is_udp:
+            self._mark_unblocked(entry.node_id)
+        # After an ack over TCP, the probe goes on to find out whether UDP works too.
+        is_final = is_udp or (probe is not None and not probe.uses_udp)
+        if pinged is not None and pinged[0] == sender.boot and is_final:
             # Include late acks in the RTT samples, so that the probe timeout adapts to slow
             # members.
             del self.pinged[ack.seq]
@@ -245,21 +321,20 @@ class Prober:
             self._end_relay(ack.seq)
             self._send_ack(relay.seq, relay.requester, now)
         # Only accept an ack from the probe target or from one of the probe's relays.
-        probe = self.probes.get(ack.seq)
         if probe is None or (sender.boot != probe.boot and sender.boot not in probe.asked):
             return
         if sender.boot == probe.boot:
-            self._state.awareness.change(-1)
-            self.udp_blocked.pop(probe.node_id, None)
+            if is_final:
+                self._state.awareness.change(-1)
             if ack.seq > self._state.settle_seq and ack.digest == self._state.table.digest.total:
                 self._state.settle_until = -inf
         subject = self._state.table.entries.get(probe.node_id)
         if subject is not None and subject.boot == probe.boot:
             if probe.purpose is ProbePurpose.CONFIRM and subject.state is MemberState.SUSPECT:
                 notice = DeadNotice(subject.incarnation, int(MemberState.DEAD))
-                self._state.out.send(subject.address, notice)
-            self.responded(subject, streamed=False)
-        if ack.seq in self.probes:
+                self._state.send(subject, notice)
+            self.responded(subject, streamed=not is_final and sender.boot == probe.boot)
+        if is_final or not probe.streamed:
             self.end_probe(ack.seq)
 
     def responded(self, entry: MemberEntry, *, streamed: bool) -> None:
@@ -290,8 +365,12 @@ class Prober:
         if len(self.relays) >= RELAYS_MAX:
             return
         seq = self._state.next_seq()
-        self.relays[seq] = RelayedProbe(request.seq, sender.address, request.target)
-        self.ping(seq, Address(request.host, request.port), request.target, now)
+        self.relays[seq] = RelayedProbe(request.seq, sender.route, request.target)
+        entry = self._state.table.boots.get(request.target)
+        if entry is None or entry is self._state.me:
+            self.ping(seq, Address(request.host, request.port), request.target, now)
+        else:
+            self.ping_member(seq, entry, now)
         allowed = min(request.allowed / 1000.0, 60.0)
         # Time out early, because the nack must arrive before the requester's probe expires.
         self._state.timers.set(("relay", seq), now + 0.8 * allowed)
@@ -304,7 +383,7 @@ class Prober:
         del self.relays[seq]
         self._state.timers.cancel(("relay", seq))
 
-    def _send_ack(self, seq: int, to: Address, now: float) -> None:
+    def _send_ack(self, seq: int, to: Route, now: float) -> None:
         digest = self._state.table.digest
         self._state.out.send(
             to,
@@ -317,20 +396,6 @@ class Prober:
                 digest.count,
             ),
         )
-
-    def on_stream_ping(
-        self, ping: StreamPing, _: GossipSender, node_id: NodeId, now: float
-    ) -> None:
-        if ping.seq:
-            self._state.out.stream(node_id, StreamAck(ping.seq))
-
-    def on_stream_ack(
-        self, ack: StreamAck, sender: GossipSender, node_id: NodeId, now: float
-    ) -> None:
-        probe = self.probes.get(ack.seq)
-        entry = self._state.table.entries.get(node_id)
-        if probe is not None and entry is not None and probe.boot == sender.boot == entry.boot:
-            self.responded(entry, streamed=True)
 
     def end_probe(self, seq: int) -> PendingProbe:
         """Remove a probe and its timers, and return it."""
@@ -389,6 +454,8 @@ class Prober:
         """
         if not entry.is_live or entry is self._state.me or self._state.has_left:
             return
+        if not self._may_judge(entry):
+            return
         investigation = self.investigations.get(entry.node_id)
         if (
             investigation is not None
@@ -410,7 +477,10 @@ class Prober:
 
     def connection_refused(self, entry: MemberEntry, now: float) -> None:
         """Count a refused dial, or a response from a different process at the member's address."""
-        self.investigate(entry, 2, now, dial=False)
+        if not entry.is_leaf:
+            self.investigate(entry, 2, now, dial=False)
+        elif entry.node_id in self._state.linked:
+            return  # A leaf's address may never have worked. It only counts after losing the link.
         investigation = self.investigations.get(entry.node_id)
         if investigation is None:
             return
@@ -440,12 +510,15 @@ class Prober:
         if self.investigations.pop(node_id, None) is not None:
             self._state.timers.cancel(("evidence_dial", node_id))
 
+    def verifiers(self, entry: MemberEntry) -> list[NodeId]:
+        """Return the members that verify a suspicion: the suspect's predecessors or anchors."""
+        if entry.is_leaf:
+            return self._state.table.anchors(entry.node_id)
+        return self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)
+
     def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:
-        """Verify a suspicion if this node is one of the suspect's nearest ring predecessors."""
-        if self._state.has_left:
-            return
-        near = self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)
-        if self._state.me.node_id not in near:
+        """Verify a suspicion if this node is one of the suspect's verifiers."""
+        if self._state.has_left or self._state.me.node_id not in self.verifiers(entry):
             return
         if kind is EvidenceKind.REFUSED:
             if self._state.me.node_id not in self._state.suspicions[entry.node_id].refused:

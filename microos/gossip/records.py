@@ -106,7 +106,7 @@ class RecordFetcher:
         if not self._is_queued(pull, now):
             self._state.out.stream(pull.source, RecordPull(owner, pull.hash, len(pull.body)))
             # If this request times out, fall back to fetching the record from its owner.
-            pull.asked, pull.source = (pull.source, now), owner
+            pull.asked, pull.source = (pull.source, now), self._fallback(owner)
         self._state.timers.set(("pull", owner), now + self._state.settings.exchange_timeout)
 
     def _is_queued(self, pull: PendingPull, now: float) -> bool:
@@ -117,6 +117,15 @@ class RecordFetcher:
         return (
             asked_at <= pull.asked[1] and now < arrived_at + self._state.settings.exchange_timeout
         )
+
+    def _fallback(self, owner: NodeId) -> NodeId:
+        """Return the owner, or an anchor if either node is a leaf and they have no link."""
+        state = self._state
+        leaf = state.me if state.me.is_leaf else state.table.entries[owner]
+        if owner in state.linked or not leaf.is_leaf:
+            return owner
+        anchors = [n for n in state.table.anchors(leaf.node_id) if n != state.me.node_id]
+        return state.random.choice(anchors) if anchors else owner
 
     def _has_room(self, size: int, now: float) -> bool:
         """Return whether a record of `size` bytes fits in the memory budget.

@@ -67,7 +67,7 @@ class Rejoiner:
     def on_seed(self, address: Address, now: float) -> None:
         seed = self._state.seeds[address]
         interval = self._state.settings.reconnect_interval
-        if self._state.others_at(address):
+        if self._state.is_occupied(address):
             self._state.timers.set(
                 ("seed", address), now + jittered(interval, JITTER, self._state.random)
             )
@@ -101,8 +101,8 @@ class Rejoiner:
             rarely = interval / LONG_DEAD_INTERVAL
             if self._state.random.random() >= rarely:
                 return
-        if entry.address == self._state.me.address:
-            return
+        if entry.address == self._state.me.address or entry.is_leaf:
+            return  # A leaf reconnects by itself.
         seq = self._state.next_seq()
         put_bounded(self._prober.dead_pings, seq, entry.address)
-        self._prober.ping(seq, entry.address, entry.boot, now)
+        self._prober.ping_member(seq, entry, now, over_link=bool(self._state.udp_blocked))

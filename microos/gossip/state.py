@@ -7,6 +7,10 @@ core ──▶ Prober          detects failures through probes, relays and refus
      ──▶ Rejoiner        contacts seeds and dead members
      ──▶ GracefulLeave   announces this node's departure
             └────────▶ GossipState: table, timers, broadcast queue, outbox, incarnation
+
+Updates spread by UDP gossip. Where that can't work, each update is also *flooded*: sent once over a
+few links, which need no retransmission. Those are the links between a leaf and its anchors and,
+while UDP is blocked, the links to the monitored members and to a few random others.
 """
 
 from __future__ import annotations
@@ -37,9 +41,11 @@ from microos.gossip.messages import (
     AliveUpdate,
     BucketDigests,
     DatagramMessage,
+    DeadUpdate,
     DigestMessage,
     EvidenceKind,
     LeftUpdate,
+    Route,
     SuspectUpdate,
     UserState,
 )
@@ -65,6 +71,9 @@ PACKETS_MAX = 8
 
 BOUNDED_MAX = 1024
 """Maximum number of entries in a dict that is filled through `put_bounded`."""
+
+NOWHERE = Address("", 0)
+"""A route on which packets are dropped."""
 
 HEALTH_SCORES = 8
 """The number of distinct Lifeguard health scores, which start at 0."""
@@ -135,6 +144,9 @@ class GossipState:
         )
         self.suspicions: dict[NodeId, Suspicion] = {}
         self.linked: dict[NodeId, BootId] = {}
+        self.udp_blocked: dict[NodeId, None] = {}
+        """Members whose last response to a probe came only over TCP."""
+        self._unflooded: dict[Subject, DatagramMessage] = {}
         self.foreign: dict[BootId, int] = {}
         """Processes from other clusters, with the hash of their cluster ID."""
         self.seeds: dict[Address, Seed] = {}
@@ -243,12 +255,55 @@ class GossipState:
         """Queue an update that changed the table, and gossip it after a short delay."""
         self.changes += 1
         self._changed_at = now
-        self.queue.put(subject, encode(message))
+        if not self.me.is_leaf:
+            self.queue.put(subject, encode(message))
+        elif isinstance(message, DeadUpdate):
+            return  # Nobody takes a leaf's word for a death.
+        self._unflooded[subject] = message
         if self.timers.due_at(("eager", "")) is None:
             self.timers.set(("eager", ""), now + self.settings.eager_delay)
 
     def on_eager(self, _: object, now: float) -> None:
-        self._flush(now, tick=False)
+        self._flood()
+        if not self.me.is_leaf:
+            self._flush(now, tick=False)
+
+    def _flood(self) -> None:
+        """Send the new updates over the links that stand in for UDP, if there are any."""
+        updates, self._unflooded = self._unflooded, {}
+        targets = [n for n in self.table.leaves_of(self.me.node_id) if n in self.linked]
+        blocked = self.blocked_peers()
+        if blocked or self.me.is_leaf:
+            targets += self.monitored()
+        if len(blocked) > 1:
+            # Shortcuts across the ring make the number of hops logarithmic.
+            targets += self.random.sample(blocked, min(self.settings.gossip_fanout, len(blocked)))
+        for node_id in dict.fromkeys(targets):
+            for update in updates.values():
+                self.out.send(node_id, update)
+
+    def monitored(self) -> list[NodeId]:
+        """Return the members that this node keeps a link to, and probes most often."""
+        me = self.me
+        return (
+            self.table.anchors(me.node_id) if me.is_leaf else self.table.successors(me.node_id, 2)
+        )
+
+    def blocked_peers(self) -> list[NodeId]:
+        """Return the live members that UDP doesn't reach."""
+        return [node_id for node_id in self.udp_blocked if self.table.entries[node_id].is_live]
+
+    def route(self, entry: MemberEntry) -> Route:
+        """Return where to send packets for a member."""
+        if entry.is_leaf:
+            # Only the leaf opens links for gossip. Its address may belong to any other node.
+            return entry.node_id if entry.node_id in self.linked else NOWHERE
+        needs_link = self.me.is_leaf or entry.node_id in self.udp_blocked
+        return entry.node_id if needs_link else entry.address
+
+    def send(self, entry: MemberEntry, message: DatagramMessage) -> None:
+        """Send a message to another member."""
+        self.out.send(self.route(entry), message)
 
     def on_tick(self, _: object, now: float) -> None:
         self._flush(now, tick=True)
@@ -290,11 +345,16 @@ class GossipState:
         return retransmit_limit(self.table.size, self.settings.retransmit_factor)
 
     def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
-        """Return up to `count` random live peers that satisfy `usable`."""
+        """Return up to `count` random live peers that satisfy `usable`.
+
+        Leaves are never picked, and a leaf only picks its anchors.
+        """
         ring = self.table.ring
-        if len(ring) <= 4 * count + 4:
+        if self.me.is_leaf or len(ring) <= 4 * count + 4:
             # In a small cluster, random sampling often misses usable members (memberlist#350).
-            found = [e for e in self.table.live_entries() if e is not self.me and usable(e)]
+            among = self.monitored() if self.me.is_leaf else [node_id for _, node_id in ring]
+            entries = map(self.table.entries.__getitem__, among)
+            found = [e for e in entries if e is not self.me and usable(e)]
             return self.random.sample(found, min(count, len(found)))
         picked: dict[NodeId, MemberEntry] = {}
         for _ in range(4 * count + 4):
@@ -308,6 +368,12 @@ class GossipState:
     def others_at(self, address: Address) -> list[MemberEntry]:
         """Return the live peers that listen at `address`."""
         return [entry for entry in self.table.at_address(address) if entry is not self.me]
+
+    def is_occupied(self, address: Address) -> bool:
+        """Return whether a live peer listens at `address`. A leaf's claim needs a dial as proof."""
+        outcome = self.join_outcomes.get(address)
+        reached = outcome.node_id if outcome is not None else None
+        return any(not e.is_leaf or e.node_id == reached for e in self.others_at(address))
 
     def next_seq(self) -> int:
         """Return a ping sequence number that is unique within this process."""
@@ -374,7 +440,8 @@ class GossipState:
         known = tuple(
             SavedMember(e.node_id, e.name, e.address, e.state)
             for e in self.table.entries.values()
-            if e is not self.me and e.state is not MemberState.LEFT and e.address.host
+            if e is not self.me and e.state is not MemberState.LEFT
+            if e.address.host and not e.is_leaf
         )
         # Keep the member list from the previous run until at least one peer has been discovered.
         members = known[:SAVED_MAX] or self.former_members

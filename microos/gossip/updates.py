@@ -52,6 +52,9 @@ from microos.gossip.suspicion import (
 TOMBSTONES_MIN = 256
 """Lower bound on the tombstone limit, which otherwise scales with the cluster size."""
 
+NOTICE_INTERVAL = 1.0
+"""Minimum seconds between `DeadNotice`s to one member."""
+
 REMINDERS = 8
 """Maximum number of accusations that are resent to their suspects per probe interval."""
 
@@ -199,11 +202,12 @@ class UpdateHandler:
         if (
             not joined
             and (was is MemberState.DEAD or old_boot != entry.boot)
+            and not (entry.is_leaf or self._state.me.is_leaf)
             and self._state.repairs.start(now)
         ):
             # The member may have lost its member table, or either side may have missed updates.
             self._state.send_buckets(entry.node_id)
-        if sender is not None and sender.boot == update.boot and sender.address == update.address:
+        if sender is not None and sender.boot == update.boot and sender.route == update.address:
             # The update came directly from the advertised address, so no other member can still be
             # listening on that address.
             for previous in self._state.others_at(entry.address):
@@ -276,7 +280,7 @@ class UpdateHandler:
         put_bounded(self._duplicates, update.boot, now)
         self._state.raise_incarnation(update.incarnation + 1, now)
         if sender is not None:
-            self._state.out.send(sender.address, self._state.own_announcement())
+            self._state.out.send(sender.route, self._state.own_announcement())
 
     def on_suspect(self, update: SuspectUpdate, sender: GossipSender | None, now: float) -> None:
         if update.node_id == self._state.me.node_id:
@@ -288,7 +292,32 @@ class UpdateHandler:
             return
         if accuser is not None and accuser.state is MemberState.LEFT:
             return
-        self.accuse(entry, update.incarnation, update.accuser, update.evidence, now)
+        if accuser is not None and accuser.is_leaf:
+            self._pass_on_doubt(entry, update.incarnation, now)
+        else:
+            self.accuse(entry, update.incarnation, update.accuser, update.evidence, now)
+
+    def _pass_on_doubt(self, entry: MemberEntry, incarnation: int, now: float) -> None:
+        """Tell a member that a leaf has lost it, so that it can refute that without any suspicion.
+
+        Failing to reach a member says more about the leaf's network than about the member.
+        """
+        is_current = entry.is_live and incarnation >= entry.incarnation
+        if is_current and now - entry.notified_at >= NOTICE_INTERVAL:
+            entry.notified_at = now
+            self._state.send(entry, DeadNotice(entry.incarnation, int(MemberState.DEAD)))
+
+    def is_leaf_verdict(self, update: Record, sender: GossipSender, now: float) -> bool:
+        """Return whether to ignore a record because it is a leaf's report of another's death."""
+        table = self._state.table
+        source = table.boots.get(sender.boot)
+        if not isinstance(update, DeadUpdate) or source is None or not source.is_leaf:
+            return False
+        entry = table.entries.get(update.node_id)
+        if entry is None or entry is self._state.me or not entry.is_live:
+            return False
+        self._pass_on_doubt(entry, update.incarnation, now)
+        return True
 
     def accuse(
         self, entry: MemberEntry, incarnation: int, by: NodeId, kind: EvidenceKind, now: float
@@ -319,15 +348,13 @@ class UpdateHandler:
             return
         # This suspicion originated locally, so notify the suspected member first, and then the
         # members that will verify the suspicion.
-        self._state.out.send(entry.address, update)
+        self._state.send(entry, update)
         if self._state.timers.due_at(("remind", "")) is None:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
-        if refused:
-            for node_id in self._state.table.predecessors(
-                entry.node_id, self._state.settings.verifiers
-            ):
+        if refused and not self._state.me.is_leaf:
+            for node_id in self._prober.verifiers(entry):
                 if node_id != self._state.me.node_id:
-                    self._state.out.send(self._state.table.entries[node_id].address, update)
+                    self._state.send(self._state.table.entries[node_id], update)
 
     def _begin_suspicion(
         self, entry: MemberEntry, incarnation: int, by: NodeId, now: float
@@ -336,16 +363,24 @@ class UpdateHandler:
             # The suspicion is for a newer incarnation than the tombstone, so the member has
             # rejoined.
             self._revive(entry)
-        count = self._state.table.size + (not entry.is_live)
-        base = min_timeout(count, self._state.settings)
+        table = self._state.table
+        base = min_timeout(table.size + (not entry.is_live), self._state.settings)
+        if entry.is_leaf:
+            witnesses = len(table.anchors(entry.node_id))
+            expected = max(0, witnesses - 1)
+        else:
+            witnesses = len(table.ring) - entry.is_live
+            expected = expected_confirmations(witnesses + 1)
+        if self._state.me.is_leaf and by == self._state.me.node_id:
+            expected = 0  # Nobody will confirm it.
         suspicion = Suspicion(
             Incarnation(incarnation),
             since=now,
-            expected=expected_confirmations(count),
+            expected=expected,
             base=base,
             ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
-            refused_needed=1 if count == 2 else 2,
+            refused_needed=1 if witnesses <= 1 else 2,
             refused_wait=self._state.settings.refused_wait,
         )
         self._state.table.move(entry, incarnation, MemberState.SUSPECT, now)
@@ -362,7 +397,7 @@ class UpdateHandler:
         ]
         for node_id in self._state.random.sample(accused, min(REMINDERS, len(accused))):
             entry = self._state.table.entries[node_id]
-            self._state.out.send(entry.address, self._state.accusation(entry))
+            self._state.send(entry, self._state.accusation(entry))
         if accused:
             self._state.timers.set(("remind", ""), now + self._state.settings.probe_interval)
 
@@ -385,7 +420,7 @@ class UpdateHandler:
         accusers = tuple(sorted(suspicion.accusers | suspicion.refused))[:16]
         update = DeadUpdate(entry.node_id, entry.incarnation, accusers, kind, 0.0)
         # Notify the member first, so that it can immediately refute the claim if it is still alive.
-        self._state.out.send(entry.address, update)
+        self._state.send(entry, update)
         self.on_dead_or_left(update, None, now)
 
     def _end_suspicion(self, entry: MemberEntry) -> None:
@@ -509,6 +544,7 @@ class UpdateHandler:
         entry = self._state.table.entries[node_id]
         self._state.table.remove(entry)
         self._prober.round_trips.pop(entry.boot, None)
+        self._state.udp_blocked.pop(node_id, None)
         self._state.queue.discard(("member", entry.node_id))
         self._state.out.emit(diagnostics.MemberReaped(entry.node_id))
 
@@ -550,7 +586,7 @@ class UpdateHandler:
                 self._state.awareness.change(1)
                 self._state.out.emit(diagnostics.SelfAccused(by, self._state.me.incarnation))
         if sender is not None:
-            self._state.out.send(sender.address, self._state.own_announcement())
+            self._state.out.send(sender.route, self._state.own_announcement())
 
 
 def _clamp_number(

@@ -521,10 +521,9 @@ class Monitor(Handle):
         time between successful probes on a healthy link.
         """
         kernel = self._kernel
-        if kernel.local.is_untrusted:
-            return ()  # It doesn't probe anyone.
         members, heard = kernel.members.all(), kernel.members.gossip.core.last_heard()
-        living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in heard]
+        probed = set(kernel.members.gossip.core.probed_regularly())
+        living = [m for m in members if m.state is MemberState.ALIVE and m.node_id in probed]
         silence = (3 * len(living) + GRACE_PERIODS) * kernel.settings.gossip.probe_interval
         after = kernel.runtime.clock.now() - silence
         return tuple(m.name for m in living if heard[m.node_id] < after and m.since < after)

@@ -6,12 +6,13 @@ from time import process_time
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import SelfAccused
-from microos.gossip.members import MEMBERS_MAX, LocalMember, MemberState
+from microos.gossip.members import CLIENT, LEAF, MEMBERS_MAX, LocalMember, MemberState
 from microos.gossip.messages import (
     PAGE_BYTES,
     AliveUpdate,
@@ -28,8 +29,10 @@ from microos.gossip.messages import (
     LeftUpdate,
     LinkClosed,
     LinkMessage,
+    LinkPacket,
     Message,
     NackReason,
+    OpenLink,
     Ping,
     PingAck,
     PingNack,
@@ -38,8 +41,6 @@ from microos.gossip.messages import (
     Record,
     RecordPart,
     RecordPull,
-    StreamAck,
-    StreamPing,
     SuspectUpdate,
     UserState,
     decode_datagram,
@@ -99,7 +100,7 @@ class RandomMessages:
                     rng.choice(["me", "a", "b"]),
                     at.host,
                     at.port,
-                    {},
+                    rng.choice([{}, {}, {CLIENT: LEAF}]),
                     hash,
                     size,
                     inline_record,
@@ -151,9 +152,9 @@ class RandomMessages:
                 body = rng.choice([b"", b"abc", b"abcde"])
                 return RecordPart(self.node(), 7, rng.choice([0, 3]), n() & 7, body)
             case 5:
-                return StreamPing(n())
+                return OpenLink()
             case 6:
-                return StreamAck(self.seq())
+                return LinkPacket([self.datagram() for _ in range(3)])
             case _:
                 return JoinRejection("name")
 
@@ -194,7 +195,8 @@ class RandomMessages:
 @given(st.integers(0, 2**32))
 def test_no_message_breaks_an_invariant(seed: int) -> None:
     rng = random.Random(seed)
-    core = Gossip(ME, settings=GossipSettings(), random=rng, now=0.0, wall_ms=1000)
+    me = replace(ME, labels=rng.choice([{}, {CLIENT: LEAF}]))
+    core = Gossip(me, settings=GossipSettings(), random=rng, now=0.0, wall_ms=1000)
     generator, now = RandomMessages(rng, core), 0.0
 
     for _ in range(60):

@@ -111,8 +111,11 @@ class MemberDirectory:
                 "directory"
             )
 
-    def announce(self, record: bytes) -> None:
+    def announce(self, record: bytes, *, is_serving: bool = True) -> None:
         """Gossip a new service record for this node, replacing the previous one.
+
+        Args:
+            is_serving: Whether the record invites calls, for which others must dial this node.
 
         Raises:
             LimitError: If the record is longer than `limits.RECORD_MAX`.
@@ -121,7 +124,7 @@ class MemberDirectory:
             raise LimitError(
                 f"record size ({len(record)} bytes) exceeds the limit of {limits.RECORD_MAX} bytes"
             )
-        self.gossip.update(lambda gossip, now: gossip.announce(record, now))
+        self.gossip.update(lambda gossip, now: gossip.announce(record, now, is_serving=is_serving))
 
     def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
         """Update the seed and sibling worker addresses that gossip uses to join the cluster."""

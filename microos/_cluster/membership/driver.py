@@ -47,7 +47,7 @@ from microos.gossip.diagnostics import (
     MemberRefuted,
     MemberRestarted,
 )
-from microos.gossip.members import GossipMember, MemberFile, MemberState
+from microos.gossip.members import GossipMember, MemberFile, MemberState, is_leaf
 from microos.gossip.messages import (
     STATE_KINDS,
     DialCompleted,
@@ -111,6 +111,10 @@ class GossipDriver:
     def address_of(self, node_id: NodeId) -> Address | None:
         member = self._by_id.get(node_id)
         return member.address if member is not None else None
+
+    def is_leaf(self, node_id: NodeId) -> bool:
+        member = self._by_id.get(node_id)
+        return member is not None and is_leaf(member.labels)
 
     def name_of(self, node_id: NodeId) -> str:
         """Return a node's display name, or its ID if the name is unknown."""

@@ -30,7 +30,7 @@ from microos._cluster.membership.ring_membership import STATE_RING, RingAdvert
 from microos._net.handshake import is_valid_address
 from microos._security.access import Authorizer, actor
 from microos.errors import LimitError, RejectedError
-from microos.gossip.members import CLIENT, MEMBERS_MAX, GossipMember, MemberState
+from microos.gossip.members import CLIENT, LEAF, MEMBERS_MAX, GossipMember, MemberState
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.raft.sessions import CLUSTER_VERSION
@@ -72,6 +72,7 @@ class AnnounceClient(msgspec.Struct, frozen=True, array_like=True):
     record: Annotated[bytes, msgspec.Meta(max_length=limits.RECORD_MAX)]
     health: HealthAdvert
     has_left: bool
+    is_leaf: bool = False
 
 
 class RosterChanged(msgspec.Struct, frozen=True):
@@ -137,7 +138,7 @@ class ClientRoster(TypedMachine[AnnounceClient, None, _RosterState]):
             command.address,
             MemberState.LEFT if command.has_left else MemberState.ALIVE,
             Incarnation(stamp.index),
-            {CLIENT: ""},
+            {CLIENT: LEAF if command.is_leaf else ""},
             record,
             u64(record) if record else 0,
             ((STATE_RING, encode(ring)), (STATE_HEALTH, encode(health))),

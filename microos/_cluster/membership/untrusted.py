@@ -33,7 +33,7 @@ from microos._cluster.membership.roster import (
 from microos._cluster.membership.seeds import SeedResolver
 from microos._storage.files import write_small
 from microos.errors import LimitError, MicroosError, StorageError
-from microos.gossip.members import GossipMember
+from microos.gossip.members import GossipMember, is_leaf
 from microos.rpc.messages import LONG_POLL
 from microos.settings import DerivedTimeouts
 
@@ -136,6 +136,7 @@ class UntrustedClient:
                 me.record,
                 health,
                 self._has_left,
+                is_leaf(me.labels),
             )
             is_alive = self._session is not None and not self._session.lost
             if command == self._announced and (is_alive or self._has_left):

@@ -1,0 +1,290 @@
+"""Connects to a leaf (`gossip/members.py`), which may not accept connections.
+
+The dialer tries the leaf's address first. If that doesn't work promptly, it asks the leaf to dial
+back, through the nodes that the leaf keeps links to. If the leaf can't reach the dialer either,
+such a relay carries the connection as a *tunnel*:
+
+    dialer ── DIAL_BACK ─▶ relay ── DIAL_BACK ─▶ leaf
+           ◀──────────────── TCP ───────────────
+           ◀── DATA, ACK ─▶ relay ◀── DATA, ACK ─▶       only if TCP fails too
+
+Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a relay
+vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is lost.
+Untrusted clients can't send these frames, so they only ever dial back.
+
+Sources: connection reversal and relaying in RFC 5128, §3.1 and §3.2.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.types import Address, NodeId
+from microos._cluster.local_node import LocalNode
+from microos._cluster.tasks import NodeTasks
+from microos._net.diagnostics import DialResult
+from microos._net.links import DIAL_TIMEOUT, LinkManager
+from microos._net.network import Buffer
+from microos._net.wire import Channel
+
+HEAD_START = 0.1
+"""Seconds for which a direct dial runs alone, so that an open network needs no relay."""
+
+WINDOW = 64 * limits.KIB
+"""The maximum number of bytes in a tunnel that its receiver hasn't read yet."""
+
+
+class RelayKind(IntEnum):
+    """What a `RelayFrame` means."""
+
+    DIAL_BACK = 0
+    OPEN = 1
+    DATA = 2
+    """Data at `offset`, or the end of the stream if there is none."""
+    ACK = 3
+    RESET = 4
+    """The tunnel is closed, or the relay has no link to the other node."""
+
+
+class RelayFrame(msgspec.Struct, frozen=True, array_like=True):
+    """A message to or from a node that is reached through a relay."""
+
+    kind: RelayKind
+    peer: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=64)]
+    """The destination on the way to the relay, and the source once it has been forwarded."""
+    tunnel: int = 0
+    offset: int = 0
+    data: bytes = b""
+    address: Address | None = None
+    """Where to dial back, unless the dialer is a leaf itself."""
+    is_forwarded: bool = False
+
+
+decode_relay_frame: Decoder[RelayFrame] = Decoder(RelayFrame)
+
+
+class Tunnel:
+    """One end of a relayed connection, with the interface of a `ByteStream`."""
+
+    can_send_nowait = True
+
+    def __init__(
+        self,
+        peer: Address,
+        send: Callable[[RelayKind, int, bytes], bool],
+        forget: Callable[[], object],
+    ) -> None:
+        self.peer = peer
+        self._send = send
+        self._forget = forget
+        self._sent = self._acknowledged = self._read = 0
+        self._buffer = bytearray()
+        self._has_ended = self._is_broken = self._is_closed = False
+        self._changed = trio.lowlevel.ParkingLot()
+
+    def receive(self, frame: RelayFrame) -> None:
+        """Handle a frame from the other end."""
+        buffered = len(self._buffer)
+        if frame.kind is RelayKind.ACK:
+            self._acknowledged = max(self._acknowledged, min(frame.offset, self._sent))
+        elif (
+            frame.kind is RelayKind.DATA
+            and frame.offset == self._read + buffered
+            and buffered + len(frame.data) <= WINDOW
+        ):
+            self._buffer += frame.data
+            self._has_ended = not frame.data
+        else:
+            self.reset()
+        self._changed.unpark_all()
+
+    def reset(self) -> None:
+        """Fail all further operations, because data has been lost."""
+        self._is_broken = True
+        self._changed.unpark_all()
+
+    def send_nowait(self, data: Buffer) -> int:
+        part = bytes(data[: WINDOW - (self._sent - self._acknowledged)])
+        if self._is_closed or self._is_broken or not part:
+            return 0
+        if not self._send(RelayKind.DATA, self._sent, part):
+            self.reset()
+        self._sent += len(part)
+        return len(part)
+
+    async def send_all(self, data: Buffer) -> None:
+        await trio.lowlevel.checkpoint()
+        rest = memoryview(data)
+        while True:
+            rest = rest[self.send_nowait(rest) :]
+            self._require_open()
+            if not rest:
+                return
+            await self._changed.park()
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        await trio.lowlevel.checkpoint()
+        while not (self._buffer or self._has_ended):
+            self._require_open()
+            await self._changed.park()
+        data = bytes(self._buffer[:max_bytes])
+        del self._buffer[:max_bytes]
+        self._read += len(data)
+        if data and not self._has_ended:
+            self._send(RelayKind.ACK, self._read, b"")
+        return data
+
+    def is_stalled(self) -> bool:
+        return self._acknowledged < self._sent
+
+    async def aclose(self) -> None:
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        self._end(RelayKind.DATA)
+
+    def abort(self) -> None:
+        self._end(RelayKind.RESET)
+
+    def _end(self, kind: RelayKind) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._send(RelayKind.RESET if self._is_broken else kind, self._sent, b"")
+            self._forget()
+            self._changed.unpark_all()
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise trio.ClosedResourceError("the tunnel was closed")
+        if self._is_broken:
+            raise trio.BrokenResourceError("the tunnel was reset")
+
+
+class Rendezvous:
+    """Plays all three parts: the dialer, the relay and the leaf."""
+
+    def __init__(self, local: LocalNode, tasks: NodeTasks, links: LinkManager) -> None:
+        self._local = local
+        self._clock = local.runtime.clock
+        self._random = local.runtime.random("tunnels")
+        self._tasks = tasks
+        self._links = links
+        self._tunnels: dict[tuple[NodeId, NodeId, int], Tunnel] = {}
+        """The open tunnels by relay, peer and number. They count toward `limits.LINKS_MAX`."""
+        self._asked: dict[NodeId, set[NodeId]] = {}
+        """For each leaf that is being dialed, the relays that may have a link to it."""
+        self._dialing_back: set[NodeId] = set()
+        self._changed = trio.lowlevel.ParkingLot()
+
+    async def dial(
+        self, address: Address, leaf_id: NodeId, relays: Sequence[NodeId], own: Address | None
+    ) -> DialResult:
+        """Try to get a link to a leaf, and return the result of the direct dial.
+
+        Args:
+            own: This node's address, or None if it is a leaf too.
+        """
+        result = DialResult("timeout")
+        has_failed = trio.Event()
+
+        async def dial_directly() -> None:
+            nonlocal result
+            result = await self._links.dial(address, leaf_id, DIAL_TIMEOUT)
+            has_failed.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(dial_directly)
+            with self._clock.timeout_at(self._clock.now() + HEAD_START):
+                await has_failed.wait()
+            if self._links.is_linked(leaf_id):
+                return result
+            request = RelayFrame(RelayKind.DIAL_BACK, leaf_id, address=own)
+            asked = self._asked[leaf_id] = {n for n in relays if self._send(n, request)}
+            # The leaf may need one dial to find out that it must use a tunnel.
+            with self._clock.timeout_at(self._clock.now() + 2 * DIAL_TIMEOUT):
+                while asked and not self._links.is_linked(leaf_id):
+                    await self._changed.park()
+            self._asked.pop(leaf_id, None)
+            if self._links.is_linked(leaf_id):
+                nursery.cancel_scope.cancel()
+        return result
+
+    def link_changed(self, node_id: NodeId) -> None:
+        """Handle a link that came up, was lost, or couldn't be established."""
+        if not self._links.is_linked(node_id):
+            for (relay_id, _, _), tunnel in self._tunnels.items():
+                if relay_id == node_id:
+                    tunnel.reset()
+            for asked in self._asked.values():
+                asked.discard(node_id)
+        self._changed.unpark_all()
+
+    def receive(self, body: bytes, sender: NodeId) -> None:
+        """Handle a frame from a trusted node.
+
+        Raises:
+            RemoteProtocolError: If the frame is malformed.
+        """
+        frame = decode_relay_frame(body)
+        key = sender, frame.peer, frame.tunnel
+        if not frame.is_forwarded:
+            self._forward(frame, sender)
+        elif key in self._tunnels:
+            self._tunnels[key].receive(frame)
+        elif frame.kind is RelayKind.DIAL_BACK:
+            is_new = not (frame.peer in self._dialing_back or frame.peer == self._local.node_id)
+            if is_new and len(self._dialing_back) < limits.HANDSHAKES_MAX:
+                self._dialing_back.add(frame.peer)
+                self._tasks.spawn(lambda: self._dial_back(frame.peer, frame.address, sender))
+        elif frame.kind is RelayKind.OPEN and not self._local.is_untrusted:
+            self._links.adopt(self._create_tunnel(*key))
+        elif frame.kind is RelayKind.RESET and not frame.tunnel:
+            self._asked.get(frame.peer, set()).discard(sender)
+            self._changed.unpark_all()
+        elif frame.data and not self._local.is_untrusted:
+            self._send(sender, RelayFrame(RelayKind.RESET, frame.peer, frame.tunnel))
+
+    def _forward(self, frame: RelayFrame, sender: NodeId) -> None:
+        forwarded = msgspec.structs.replace(frame, peer=sender, is_forwarded=True)
+        if self._links.is_linked(frame.peer) and self._send(frame.peer, forwarded):
+            self._local.runtime.counters["links.relayed_bytes"] += len(frame.data)
+        elif frame.kind is not RelayKind.RESET:
+            reset = RelayFrame(RelayKind.RESET, frame.peer, frame.tunnel, is_forwarded=True)
+            self._send(sender, reset)
+
+    async def _dial_back(self, node_id: NodeId, address: Address | None, relay_id: NodeId) -> None:
+        links = self._links
+        try:
+            if address is not None:
+                result = await links.dial(address, node_id, DIAL_TIMEOUT)
+                if result.outcome == "ok" or self._local.is_untrusted:
+                    return
+            number = self._random.randrange(1 << 62) + 1
+            tunnel = self._create_tunnel(relay_id, node_id, number)
+            self._send(relay_id, RelayFrame(RelayKind.OPEN, node_id, number))
+            result = await links.dial(tunnel.peer, node_id, DIAL_TIMEOUT, stream=tunnel)
+            if result.outcome != "ok":
+                tunnel.abort()
+        finally:
+            self._dialing_back.remove(node_id)
+
+    def _create_tunnel(self, relay_id: NodeId, peer_id: NodeId, number: int) -> Tunnel:
+        def send(kind: RelayKind, offset: int, data: bytes) -> bool:
+            frame = RelayFrame(kind, peer_id, number, offset, data)
+            return self._links.is_linked(relay_id) and self._send(relay_id, frame)
+
+        key = relay_id, peer_id, number
+        address = self._links.address_of(relay_id) or Address("", 0)
+        tunnel = self._tunnels[key] = Tunnel(address, send, lambda: self._tunnels.pop(key))
+        return tunnel
+
+    def _send(self, node_id: NodeId, frame: RelayFrame) -> bool:
+        body = encode(frame)
+        # Forwarding changes the node ID, which can take a hostile frame over the limit.
+        return len(body) <= 2 * WINDOW and self._links.send(node_id, Channel.RELAY, body)
