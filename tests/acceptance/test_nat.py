@@ -89,14 +89,13 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         await cluster.ready(20.0)
 
         cluster.hub.udp_blocked.clear()
-        await cluster.sleep(15.0)
-        assert noted(cluster, UdpRestored)[4] == noted(cluster, UdpBlocked)[4] == 1
+        await cluster.wait_until(lambda: len(noted(cluster, UdpRestored)) == 5, 60.0)
+        assert set(noted(cluster, UdpBlocked).values()) == {1}
         frames = cluster.count_frames()
-        await announce_to_all(cluster, 4, "fourth", 1.0)
-        frames.clear()
-        cluster[4].discovery.announce("fourth", port=80)
+        cluster[1].discovery.announce("fourth", port=80)
         await cluster.sleep(2.0)
-        assert frames["n4", "gossip.Ping"]
+        assert frames["n0", "gossip.AliveUpdate"]
+        assert not frames["n0", "gossip"]
 
     run_cluster(scenario, 7, seed=1, first=6)
 
