@@ -175,6 +175,7 @@ class Rendezvous:
         self._random = local.runtime.random("tunnels")
         self._tasks = tasks
         self._links = links
+        self._timeout = DIAL_TIMEOUT * links.timeouts.distance
         self._tunnels: dict[tuple[NodeId, NodeId, int], Tunnel] = {}
         """The open tunnels by relay, peer and number. They count toward `limits.LINKS_MAX`."""
         self._asked: dict[NodeId, set[NodeId]] = {}
@@ -195,7 +196,7 @@ class Rendezvous:
 
         async def dial_directly() -> None:
             nonlocal result
-            result = await self._links.dial(address, leaf_id, DIAL_TIMEOUT)
+            result = await self._links.dial(address, leaf_id, self._timeout)
             has_failed.set()
 
         async with trio.open_nursery() as nursery:
@@ -207,7 +208,7 @@ class Rendezvous:
             request = RelayFrame(RelayKind.DIAL_BACK, leaf_id, address=own)
             asked = self._asked[leaf_id] = {n for n in relays if self._send(n, request)}
             # The leaf may need one dial to find out that it must use a tunnel.
-            with self._clock.timeout_at(self._clock.now() + 2 * DIAL_TIMEOUT):
+            with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
                 while asked and not self._links.is_linked(leaf_id):
                     await self._changed.park()
             self._asked.pop(leaf_id, None)
@@ -262,13 +263,13 @@ class Rendezvous:
         links = self._links
         try:
             if address is not None:
-                result = await links.dial(address, node_id, DIAL_TIMEOUT)
+                result = await links.dial(address, node_id, self._timeout)
                 if result.outcome == "ok" or self._local.is_untrusted:
                     return
             number = self._random.randrange(1 << 62) + 1
             tunnel = self._create_tunnel(relay_id, node_id, number)
             self._send(relay_id, RelayFrame(RelayKind.OPEN, node_id, number))
-            result = await links.dial(tunnel.peer, node_id, DIAL_TIMEOUT, stream=tunnel)
+            result = await links.dial(tunnel.peer, node_id, self._timeout, stream=tunnel)
             if result.outcome != "ok":
                 tunnel.abort()
         finally:

@@ -346,7 +346,7 @@ class Discovery(Handle):
                 f"{limits.RECORD_MAX} bytes; announce fewer services or simplify their schemas"
             )
         self._own = own
-        is_serving = any(record.endpoints or record.port for record in own.values())
+        is_serving = any(own[name].endpoints or name.startswith("db.") for name in own)
         self._kernel.members.announce(data, is_serving=is_serving)
 
     # Cluster-wide service catalog.

@@ -6,8 +6,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos.errors import RemoteProtocolError
-from microos.gossip.members import GossipMember
+from microos.gossip.members import GossipMember, is_leaf
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 _Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_LENGTH)]
@@ -63,14 +62,4 @@ decode_record: Decoder[tuple[ServiceRecord, ...]] = Decoder(Record)
 
 def must_be_dialable(member: GossipMember) -> bool:
     """Return whether others need to connect to a node: all but the clients that serve nothing."""
-    if not member.is_client:
-        return True
-    try:
-        records = decode_record(member.record) if member.record else ()
-    except RemoteProtocolError:
-        return False
-    return any(
-        (each.endpoints or each.subscriptions or each.name.startswith("db."))
-        and not is_internal(each.name)
-        for each in records
-    )
+    return not is_leaf(member.labels)

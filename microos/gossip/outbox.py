@@ -36,6 +36,8 @@ class GossipEffects(msgspec.Struct, frozen=True):
     streams: tuple[tuple[NodeId, LinkMessage], ...]
     """Messages to send over links. The driver dials the destination if no link exists."""
     dials: tuple[DialRequest, ...]
+    overdue: tuple[NodeId, ...]
+    """Nodes whose links should be checked, because a NAT may have dropped them."""
     diagnostics: tuple[GossipDiagnostic, ...]
 
 
@@ -51,6 +53,7 @@ class GossipOutbox:
         self._dials: list[DialRequest] = []
         self._diagnostics: list[GossipDiagnostic] = []
         self.persist: MemberFile | None = None
+        self.overdue: list[NodeId] = []
 
     def send(self, to: Route, message: DatagramMessage) -> None:
         """Send a message in a packet, coalesced with others for the same destination."""
@@ -87,9 +90,10 @@ class GossipOutbox:
             datagrams=tuple((to, data) for to, data in packets if isinstance(to, Address)),
             streams=tuple(self._streams),
             dials=tuple(self._dials),
+            overdue=tuple(self.overdue),
             diagnostics=tuple(self._diagnostics),
         )
-        self._messages, self._packets, self._streams = {}, [], []
+        self._messages, self._packets, self._streams, self.overdue = {}, [], [], []
         self._dials, self._diagnostics, self.persist = [], [], None
         return effects
 

@@ -50,6 +50,9 @@ RELAYS_MAX = 256
 LEAF_SILENCE = 1.5
 """Probe intervals without a message from a leaf after which its anchor probes it."""
 
+OUTAGE_MEMORY = 300.0
+"""Seconds after which a UDP outage that only affected members that are now gone counts as over."""
+
 BLOCKED_MAX = 8
 """The number of members without UDP above which routine probes open no further links."""
 
@@ -237,6 +240,8 @@ class Prober:
             )
         if target.is_leaf:
             return
+        if state.me.is_leaf:
+            state.out.overdue += self.monitor_links  # Only this end can replace them.
         if state.linked.get(probe.node_id) != probe.boot:
             state.dial(probe.address, probe.node_id, left, "probe", now)
         elif state.route(target) == target.address:
@@ -278,10 +283,15 @@ class Prober:
             state.send_buckets(node_id)  # Either side may have missed updates until now.
         state.udp_blocked[node_id] = None
 
-    def _mark_unblocked(self, node_id: NodeId) -> None:
+    def _mark_unblocked(self, node_id: NodeId, now: float) -> None:
         state = self._state
+        # Losing the affected members doesn't show that UDP works, because they may soon be back.
+        patience = 0.0 if node_id in state.udp_blocked else OUTAGE_MEMORY
         state.udp_blocked.pop(node_id, None)
-        if self._has_warned and not state.blocked_peers():
+        affected = map(state.table.entries.__getitem__, state.udp_blocked)
+        if self._has_warned and not any(
+            entry.is_live or now - entry.since < patience for entry in affected
+        ):
             self._has_warned = False
             state.out.emit(diagnostics.UdpRestored())
 
@@ -307,7 +317,7 @@ class Prober:
         is_udp = sender.node_id is None
         pinged = self.pinged.get(ack.seq)
         if pinged is not None and pinged[0] == sender.boot and entry is not None and is_udp:
-            self._mark_unblocked(entry.node_id)
+            self._mark_unblocked(entry.node_id, now)
         # After an ack over TCP, the probe goes on to find out whether UDP works too.
         is_final = is_udp or (probe is not None and not probe.uses_udp)
         if pinged is not None and pinged[0] == sender.boot and is_final:

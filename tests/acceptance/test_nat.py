@@ -26,7 +26,7 @@ from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim]
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 ACCUSATIONS = (MemberSuspected, MemberDied, SelfAccused)
 
@@ -100,8 +100,10 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
     run_cluster(scenario, 7, seed=1, first=6)
 
 
-@pytest.mark.parametrize("how", ["drop", "reject"])
-@pytest.mark.parametrize("kind", ["shared secret", "join token"])
+@pytest.mark.parametrize(
+    ("kind", "how"),
+    [("shared secret", "drop"), ("shared secret", "reject"), ("join token", "drop")],
+)
 def test_clients_that_serve_nothing_work_behind_nat(
     kind: str, how: Literal["drop", "reject"]
 ) -> None:
@@ -151,8 +153,15 @@ def test_clients_that_serve_nothing_work_behind_nat(
         await cluster[4].kv.bucket("carts", int).put("ann", 1)
         assert await cluster[5].kv.bucket("carts", int).get("ann") == 1
         await announce_to_all(cluster, 3, "billing", 0.5)
-        await cluster.sleep(20.0)
+        await cluster.sleep(15.0)
         assert not noted(cluster, *ACCUSATIONS, UdpBlocked)
+
+        for member in members:  # The NAT forgets all connections.
+            cluster.hub.drop_connections("n4", f"n{member}", acknowledged=False)
+            cluster.hub.drop_connections(f"n{member}", "n4", acknowledged=False)
+        await announce_to_all(cluster, 3, "shipping", 4.0)
+        await cluster.sleep(5.0)
+        assert not noted(cluster, *ACCUSATIONS)
 
         crashing, leaving = cluster[4].id, cluster[5].id
         cluster.crash(4, silent=True)

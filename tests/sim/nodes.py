@@ -87,6 +87,9 @@ class NodesSimulation(Layer):
     def __init__(self, config: Config, plan: Sequence[Fault]) -> None:
         super().__init__(config, plan)
         self._hub = MemoryNetwork(self.network)
+        self._hub.udp_blocked = {
+            (f"n{a}", f"n{b}") for a in range(config.nodes) for b in config.without_udp
+        }
         self._holdings: dict[int, HeldLock] = {}
         self._checker = NodesChecker(
             self.sim,

@@ -154,6 +154,9 @@ class Config(msgspec.Struct, kw_only=True):
     client_nodes: int = 0
     """How many nodes, counting from the last, run in client mode, with no log and no keys."""
 
+    without_udp: list[int] = []
+    """The nodes that receive no datagrams."""
+
     has_one_broken_link: bool = False
     """Whether the only faults are one broken link and clients being stopped or killed."""
 
@@ -250,6 +253,9 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/data paths")
     if layer != "cores" and chance.random() < 0.7:
         config.data_paths = [node for node in range(nodes) if chance.random() < 0.75]
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/udp")
+    if layer == "node" and chance.random() < 0.1:
+        config.without_udp = sorted(chance.sample(range(nodes), chance.choice((1, nodes))))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})

@@ -259,6 +259,8 @@ class GossipDriver:
             self.links.send(node_id, Channel.GOSSIP, encode(message))
         for dial in effects.dials:
             self._nursery.start_soon(self._dial, dial)
+        for node_id in effects.overdue:
+            self.links.probe(node_id)
         for diagnostic in effects.diagnostics:
             self.on_diagnostic(diagnostic)
 
