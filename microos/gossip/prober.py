@@ -257,6 +257,10 @@ class Prober:
             return
         if not self._state.may_accuse(now):
             return
+        if entry is not None and entry.is_leaf and probe.purpose is ProbePurpose.PERIODIC:
+            interval = self._state.settings.probe_interval
+            if now - entry.heard_at < 2 * LEAF_SILENCE * interval:
+                return  # Allow it one more probe, so that it can replace a dropped connection.
         silent = [boot for boot in probe.asked if boot not in probe.nacks]
         self._state.awareness.change(len(silent) if probe.asked else 1)
         for boot in silent:
