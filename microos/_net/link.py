@@ -79,6 +79,7 @@ class PeerLink:
         self.received_bye = False
         self.sent_bye = False
         self.ended = False
+        self.finished = trio.Event()
         self.frames_in = 0
         use = use or UseLink(links.random.getrandbits(62))
         self.replay = ReplayBuffer(use.id, connection.unread, links.clock.now())
@@ -332,6 +333,7 @@ class PeerLink:
     def finish(self) -> None:
         """Stop the watchdog and the writer task once the reader has exited."""
         self.ended = True
+        self.finished.set()
         self.watchdog.stop()
         self.replay.close()
         self._awake.set()

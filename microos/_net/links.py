@@ -145,7 +145,6 @@ class LinkManager:
         self._live: dict[PeerLink, None] = {}
         self._dialing = 0
         self._leaving = False
-        self._ended = trio.Event()
         self.counters: Counter[str] = Counter()
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
         self._watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
@@ -295,8 +294,7 @@ class LinkManager:
             link.send_bye("leave")
         with self.clock.timeout_at(self.clock.now() + timeout):
             while self._live:
-                self._ended = trio.Event()
-                await self._ended.wait()
+                await next(iter(self._live)).finished.wait()
             await self.data.wait_inbound_closed()
         for link in list(self._live):
             link.abort()
@@ -668,7 +666,6 @@ class LinkManager:
             link.finish()
             del self._live[link]
             self._open.pop(link.connection, None)
-            self._ended.set()
             if not graceful:
                 link.stream.abort()
         self._link_ended(link)
