@@ -18,12 +18,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, get_origin
+from typing import Annotated, Any, Literal, get_origin
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import asdict, force_setattr
 
 from microos._base import limits
+from microos._base.duration import DerivedTimeouts
 from microos._base.exports import dir_of_exports
 from microos._base.fields import (
     DURATION,
@@ -1381,74 +1382,6 @@ def _parse_token(text: str) -> Any:
 
 
 # Timeouts that depend on each other.
-
-
-class DerivedTimeouts(Struct, frozen=True):
-    """The internal timeouts that follow from the election timeout E, in seconds.
-
-    `_validate_timing` checks them, together with every relation between the settings themselves.
-    """
-
-    election: float = RaftSettings().election_timeout_max
-
-    clock_drift_max: ClassVar[float] = 0.10
-    """The largest relative difference in clock rate under which leases are safe."""
-
-    @property
-    def distance(self) -> float:
-        """The factor by which dials and handshakes may take longer than on a local network."""
-        return max(1.0, self.election / 2)
-
-    @property
-    def urgent_probe(self) -> float:
-        """How long a link may be silent before it is redialed, if a lease or Raft depends on it."""
-        return max(0.05, self.election / 8)
-
-    @property
-    def routine_probe(self) -> float:
-        """How long any other probe may go unacknowledged before its connection is redialed."""
-        return max(0.5, 2 * self.urgent_probe)
-
-    @property
-    def ttl_min(self) -> float:
-        """The shortest session TTL, which lets a session survive an election."""
-        return 2 * self.election
-
-    @property
-    def presence_ttl(self) -> float:
-        """The time after which a silent untrusted client is declared dead."""
-        return max(6.0, self.ttl_min)
-
-    @property
-    def renewal_retry(self) -> float:
-        """The time before an unacknowledged renewal is retried."""
-        return self.election / 4
-
-    def renewal_interval(self, ttl: float) -> float:
-        """Return the time between renewals of a session.
-
-        The interval leaves enough of the TTL to recover from a lost message or to complete an
-        election, including its fsyncs. A session whose TTL spans many election timeouts is renewed
-        three times per TTL.
-        """
-        spare = ttl - 1.5 * self.election
-        return max(self.renewal_retry, min(spare / 2, ttl / 3))
-
-    def lease(self, ttl: float) -> float:
-        """Return how long after sending a renewal its owner may rely on a session.
-
-        The session ends slightly earlier still, to give critical sections time to exit.
-        """
-        return ttl * (1.0 - self.clock_drift_max) - 0.05
-
-    def survives_dropped_connection(self, ttl: float) -> bool:
-        """Return whether a lease outlasts the replacement of the link that carries its renewals.
-
-        The next renewal reveals the drop. After the probe has timed out, the replacement takes up
-        to one retry interval, and the renewal may then need another.
-        """
-        recovery = self.urgent_probe + 2 * self.renewal_retry
-        return self.renewal_interval(ttl) + recovery < self.lease(ttl)
 
 
 def _validate_timing(settings: Settings) -> Iterator[str]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from microos._base import limits
+from microos._base.duration import DerivedTimeouts
 from microos._base.hashing import label_hash
 from microos._base.scheduler import TrioScheduler
 from microos._base.types import (
@@ -50,7 +51,6 @@ from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted
 from microos.gossip.members import CLIENT, LEAF, OBSERVER, LocalMember
-from microos.settings import DerivedTimeouts
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import ClusterKeys, RegisteredKeys

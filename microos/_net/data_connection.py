@@ -19,9 +19,9 @@ that link. Failure detection and revocation therefore apply to data connections 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Protocol, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 import trio
 
@@ -52,9 +52,11 @@ from microos._net.resumption import (
     Watchdogs,
     dial_beside_link,
 )
-from microos._net.transports import Selector, SelectorTransport, StreamTransport, TrioTransport
 from microos._net.wire import Channel
 from microos.errors import RemoteProtocolError
+
+if TYPE_CHECKING:
+    from microos._net.transports import StreamTransport
 
 DIAL_TIMEOUT = 5.0
 """Seconds allowed for a dial. No call waits for it."""
@@ -140,6 +142,9 @@ class DataConnection:
 
     def start(self) -> None:
         """Start reading."""
+        # Imported lazily, because a node has no data connections until it makes or serves calls.
+        from microos._net.transports import Selector, SelectorTransport, TrioTransport
+
         if self.is_closed:
             self.close()
         elif isinstance(self.scheduler, TrioScheduler):
@@ -300,13 +305,13 @@ class DataConnections:
         use = UseData(endpoint, links.random.getrandbits(62))
         deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.distance
         # If a problem affects the link too, it is reported there.
-        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
-            async with dial_beside_link(links, node_id, address) as (connection, hello):
-                await connection.stream.send_all(link_frame(use))
-                response = await connection.message()
-                if isinstance(response, DataAccepted) and self._may_add(hello):
-                    data = self._add(connection, hello, scheduler, use, inbound=False)
-                    return data, response.loop_endpoints
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
+            connection, hello = await dial_beside_link(links, node_id, address, cleanup)
+            await connection.stream.send_all(link_frame(use))
+            response = await connection.message()
+            if isinstance(response, DataAccepted) and self._may_add(hello):
+                data = self._add(connection, hello, scheduler, use, inbound=False)
+                return data, response.loop_endpoints
         links.counters["links.data_dials_failed"] += 1
         return None
 

@@ -338,6 +338,11 @@ class HandshakeConnection:
         self._frames.clear()
         return frames
 
+    def abort(self) -> None:
+        """Reset the connection, unless it has been handed over."""
+        if not self.is_handed_over:
+            self.stream.abort()
+
     async def send_and_close(self, data: bytes) -> None:
         """Send `data`, wait for the peer to close the connection, and then close our end.
 

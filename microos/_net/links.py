@@ -28,6 +28,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
+from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net import wire
 from microos._net.data_connection import DataConnections
@@ -63,7 +64,6 @@ from microos._net.tls_stream import TlsError, TlsSessionFactory
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
-from microos.settings import DerivedTimeouts
 
 HANDSHAKE_TIMEOUT = 2.0
 """Seconds allowed between accepting a connection and receiving its `UseLink`."""
@@ -745,8 +745,7 @@ class LinkManager:
         """Stop tracking a connection, and reset it if it is still open. Idempotent."""
         self._open.pop(connection, None)
         self._handshakes.pop(connection, None)
-        if not connection.is_handed_over:
-            connection.stream.abort()
+        connection.abort()
 
     def _is_full(self) -> bool:
         return len(self._open) + self._dialing >= limits.LINKS_MAX

@@ -28,8 +28,8 @@ Source: the data-level acknowledgments and reinjection of Multipath TCP (RFC 868
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from math import inf
 from typing import Protocol
 
@@ -38,6 +38,7 @@ import trio
 from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
+from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._net.diagnostics import ConnectionReplaced, ConnectionStalled, LinkDiagnostic
 from microos._net.handshake import (
@@ -53,7 +54,6 @@ from microos._net.handshake import (
 from microos._net.network import ByteStream, Network
 from microos._net.tls_stream import TlsSessionFactory
 from microos.errors import RemoteProtocolError
-from microos.settings import DerivedTimeouts
 
 IDLE_BEFORE_PROBE = 10.0
 """Seconds without an acknowledgment after which a connection is probed, even if it is idle."""
@@ -204,29 +204,25 @@ class LinkTable(Protocol):
     def rejection_reason(self, hello: Hello, connection: HandshakeConnection) -> str: ...
 
 
-@asynccontextmanager
 async def dial_beside_link(
-    links: LinkTable, node_id: NodeId, address: Address
-) -> AsyncIterator[tuple[HandshakeConnection, Hello]]:
-    """Open another authenticated connection to a node, and close it unless it is handed over.
+    links: LinkTable, node_id: NodeId, address: Address, cleanup: ExitStack
+) -> tuple[HandshakeConnection, Hello]:
+    """Open another authenticated connection to a node, or raise one of `CONNECTION_ERRORS`.
 
-    Raises:
-        Exception: One of `CONNECTION_ERRORS`.
+    Args:
+        cleanup: Resets the connection on exit, unless it has been handed over by then.
     """
     connection = HandshakeConnection(await links.network.dial(address))
-    try:
-        await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
-        hello = await exchange_hellos(connection, links.label, links.me())
-        if (
-            isinstance(hello, Bye)
-            or hello.node_id != node_id
-            or links.rejection_reason(hello, connection)
-        ):
-            raise ConnectionRefusedError(f"{address} didn't accept a connection to {node_id}")
-        yield connection, hello
-    finally:
-        if not connection.is_handed_over:
-            connection.stream.abort()
+    cleanup.callback(connection.abort)
+    await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
+    hello = await exchange_hellos(connection, links.label, links.me())
+    if (
+        isinstance(hello, Bye)
+        or hello.node_id != node_id
+        or links.rejection_reason(hello, connection)
+    ):
+        raise ConnectionRefusedError(f"{address} didn't accept a connection to {node_id}")
+    return connection, hello
 
 
 class Watchdogs:
@@ -380,14 +376,14 @@ class ConnectionWatchdog:
         connection, is_reachable = self.connection, True
         address = self._links.address_of(connection.node_id) or connection.address
         deadline = self._clock.now() + self._watchdogs.dial_timeout
-        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline):
+        with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
             await connection.catch_up()
             if self.is_waiting():
                 is_reachable = False
                 self._links.counters["links.replacements_dialed"] += 1
-                async with dial_beside_link(self._links, connection.node_id, address) as dialed:
-                    is_reachable = True
-                    await self._request(*dialed)
+                dialed = await dial_beside_link(self._links, connection.node_id, address, cleanup)
+                is_reachable = True
+                await self._request(*dialed)
         self._is_dialing = self._is_requesting = False
         if not self.is_waiting():
             return

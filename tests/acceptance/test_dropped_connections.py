@@ -6,8 +6,9 @@ from itertools import permutations
 
 import pytest
 
+from microos._base.duration import DerivedTimeouts
 from microos._net.diagnostics import LinkLost
-from microos.settings import DerivedTimeouts, Settings
+from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_untrusted_clients import instances, join_client, thumbnails

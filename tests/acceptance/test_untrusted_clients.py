@@ -12,6 +12,7 @@ from msgspec.structs import replace
 import microos
 from microos._admin.registry import operations
 from microos._base.codec import encode
+from microos._base.duration import DerivedTimeouts
 from microos._base.types import BootId, NodeId, registered_id, untrusted_node_id
 from microos._cluster.admission.registry import CreateJoinToken, MemberRegistry
 from microos._cluster.calls.streams import ENDPOINT, INTERNAL_ENDPOINT
@@ -26,7 +27,6 @@ from microos.http._endpoint import HttpCaller
 from microos.raft.entry import LogCommand
 from microos.raft.sessions import CloseSession, ExpireSessions, OpenSession
 from microos.service import Service
-from microos.settings import DerivedTimeouts
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready, request_admission
 from tests.sim.scenario import Cluster, run_cluster
 

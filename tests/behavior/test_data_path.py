@@ -96,7 +96,7 @@ async def test_calls_and_store_operations_survive_dropped_data_connections(app: 
 
     def swallow_output(of: Any) -> None:
         for connection in data_connections(of):
-            connection.stream.send_nowait = len
+            connection.stream.send_nowait = len  # type: ignore[method-assign, assignment]
 
     swallow_output(server)
     assert await node.call(echo, b"x" * 3_000_000, timeout=PATIENCE) == b"x" * 3_000_000

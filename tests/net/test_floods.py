@@ -83,7 +83,7 @@ async def test_descriptor_exhaustion_is_reported_once_and_is_temporary(
 
     listener.accept = fail_first  # type: ignore[assignment, method-assign]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.links._accept, listener, nursery)
+        nursery.start_soon(node.links._accept, listener)
         stream = await sim.network.host("outsider").dial(listener.address)
         await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
         await until(lambda: node.foreign == ["http"])

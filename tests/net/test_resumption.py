@@ -32,7 +32,7 @@ async def test_every_frame_arrives_once_and_in_order_however_often_the_link_is_d
     sent = []
 
     for _ in range(6):
-        for sender, receiver in chance.choice((["ab"], ["ba"], ["ab", "ba"])):
+        for sender, receiver in chance.sample([("a", "b"), ("b", "a")], chance.choice((1, 1, 2))):
             sim.network.drop_connections(sender, receiver, acknowledged=chance.random() < 0.5)
         for _ in range(8):
             sent.append(chance.randbytes(chance.choice((1, 100, 70_000))))

@@ -136,7 +136,7 @@ class FaultyMember:
         to, kind = rng.choice(self._others), rng.randrange(3)
         if kind == 0 and self._membership is not None:
             messages = [fuzzer.of(DatagramMessage) for _ in range(rng.randrange(1, 5))]
-            self._membership._send(encode(messages), self._address())
+            self._membership.send_datagram(encode(messages), self._address())
         elif kind == 1 and calls is not None:
             endpoint = rng.choice([STORE, STORE, *self._endpoints()])
             calls.post(to, endpoint, self._body(), calls.scheduler.now() + 1.0, _ignore)

@@ -46,6 +46,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
+from microos._base.duration import DerivedTimeouts
 from microos._base.types import NodeId, SessionId
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
@@ -67,7 +68,6 @@ from microos.raft.sessions import (
     SessionEnded,
     decode_system_result,
 )
-from microos.settings import DerivedTimeouts
 
 SUBMIT = "microos.submit"
 """The leader's endpoint that commits a command for a node whose disk is full or stalled."""

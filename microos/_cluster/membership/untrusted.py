@@ -15,6 +15,7 @@ import trio
 
 from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
+from microos._base.duration import DerivedTimeouts
 from microos._base.types import Address, NodeId, registered_id
 from microos._cluster.admission.credentials import FILE, REJECTIONS
 from microos._cluster.admission.keys import RegisteredKeys
@@ -35,7 +36,6 @@ from microos._storage.files import write_small
 from microos.errors import LimitError, MicroosError, StorageError
 from microos.gossip.members import GossipMember, is_leaf
 from microos.rpc.messages import LONG_POLL
-from microos.settings import DerivedTimeouts
 
 TIMEOUT = 2.0
 """Seconds to wait for a dial, an announcement, or the response to a long poll that is due."""
