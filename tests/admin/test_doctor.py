@@ -258,10 +258,10 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
         cluster.disk(four, full=True)
         await cluster.sleep(15.0)
         assert await problems() == [
+            f"the disk on n{four} is nearly full: 0 MiB free",
             f"n{two} cannot reach n{one} at {cluster.machines[one].ip}:7946 (TCP port 7946); "
             f"n{one} cannot reach n{two} at {cluster.machines[two].ip}:7946 (TCP port 7946); "
             "the likely cause is a firewall that drops packets, or a host that is down",
-            f"the disk on n{four} is nearly full: 0 MiB free",
             f"the clock on n{three} is 5.0 s ahead of the other nodes",
         ]
 
