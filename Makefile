@@ -114,6 +114,7 @@ sim: $(READY)
 		$(if $(SEED),--seed $(SEED),--seeds $(START):$(shell expr $(START) + $(SEEDS)))
 
 chaos: $(READY)
+	-tests/servers/fetch nftables
 	$(BIN)/python -m tests.chaos $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
 
 fuzz: $(READY)

@@ -31,6 +31,7 @@ from tests.chaos.cluster import Cluster
 from tests.chaos.history import Operation, Recorder, read_history, table
 from tests.chaos.isolation import enter, reason_to_skip
 from tests.chaos.plan import KINDS, NODES, rounds
+from tests.servers.programs import extend_path
 
 FOLDER = Path("build/chaos")
 
@@ -46,6 +47,7 @@ def main() -> int:
     if options.check is not None:
         return report(read_history(options.check))
     if not options.isolated:
+        extend_path()
         if reason := reason_to_skip():
             print(f"skipped: {reason}")
             return 0

@@ -1,9 +1,5 @@
 """Five members and two clients, each with its own network namespace and a small in-memory disk.
 
-    n0 ── eth0 10.0.0.1 ┐
-    n1 ── eth0 10.0.0.2 ┼── bridge, with rules that drop packets
-    …                   ┘
-
 All of this is created inside the namespaces of `isolation.py` and disappears with them. A fault is
 a context manager and lasts while its block runs.
 """
@@ -27,6 +23,7 @@ import trio
 
 from microos._security.keyring import format_key
 from microos.errors import UnavailableError
+from tests.chaos.bridge import Bridge
 from tests.chaos.history import Recorder
 from tests.chaos.plan import MEMBERS, NODES, Fault
 from tests.chaos.worker import WorkerConfig
@@ -50,49 +47,6 @@ ROOT = Path(__file__).parents[2]
 SETTINGS = {"cluster": "chaos", "raft": {"dead_after": 10.0}}
 
 
-class Network:
-    """The bridge that connects the machines."""
-
-    def __init__(self) -> None:
-        self._rules: list[str] = []
-        _run("ip link add bridge type bridge")
-        _run("ip link set bridge up")
-        for node in range(NODES):
-            _run(f"ip netns add n{node}")
-            _run(f"ip link add n{node} type veth peer name eth0 netns n{node}")
-            _run(f"ip link set n{node} master bridge up")
-            _run(f"ip -n n{node} address add {host(node)}/24 dev eth0")
-            _run(f"ip -n n{node} link set eth0 up")
-            _run(f"ip -n n{node} link set lo up")
-
-    @contextmanager
-    def dropping(self, rule: str) -> Iterator[None]:
-        """Drop the packets that match an nftables expression."""
-        self._rules.append(rule)
-        self._apply()
-        try:
-            yield
-        finally:
-            self._rules.remove(rule)
-            self._apply()
-
-    def _apply(self) -> None:
-        drops = "\n".join(f"ether type ip {rule} drop" for rule in self._rules)
-        _run(
-            "nft -f -",
-            f"""
-            table bridge faults
-            delete table bridge faults
-            table bridge faults {{
-                chain forward {{
-                    type filter hook forward priority 0
-                    {drops}
-                }}
-            }}
-            """,
-        )
-
-
 class Machine:
     """A node and its disk, which survives restarts."""
 
@@ -103,7 +57,7 @@ class Machine:
         self._process: trio.Process | None = None
         self._disk = Path(f"/run/disks/n{number}")
         self._disk.mkdir(parents=True)
-        _run(f"mount -t tmpfs -o size={DISK} tmpfs {self._disk}")
+        cluster.bridge.run(f"mount -t tmpfs -o size={DISK} tmpfs {self._disk}")
 
     async def start(self) -> None:
         """Start the node with whatever data is on its disk."""
@@ -222,7 +176,9 @@ class Cluster:
         self.secret = format_key(os.urandom(32))
         self.store = 1
         self._folder = folder
-        self._network = Network()
+        self.bridge = Bridge(prefix=())
+        for node in range(NODES):
+            self.bridge.attach(f"n{node}", f"{host(node)}/24")
         self._machines = [Machine(self, number) for number in range(NODES)]
 
     def log_of(self, number: int) -> Path:
@@ -253,16 +209,16 @@ class Cluster:
         machines = [self._machines[node] for node in nodes]
         match fault.kind:
             case "split":
-                with self._network.dropping(_between(nodes, others, both=True)):
+                with self.bridge.dropping(_between(nodes, others, both=True)):
                     yield
             case "deaf":
-                with self._network.dropping(_between(others, nodes)):
+                with self.bridge.dropping(_between(others, nodes)):
                     yield
             case "bridge":
-                with self._network.dropping(_between(nodes[1:], others, both=True)):
+                with self.bridge.dropping(_between(nodes[1:], others, both=True)):
                     yield
             case "loss":
-                with self._network.dropping(f"numgen random mod 100 < {LOSS}"):
+                with self.bridge.dropping(f"numgen random mod 100 < {LOSS}"):
                     yield
             case "pause":
                 for machine in machines:
@@ -336,10 +292,3 @@ def _between(senders: Sequence[int], receivers: Sequence[int], *, both: bool = F
     pairs += [(receiver, sender) for sender, receiver in pairs if both]
     elements = ", ".join(f"n{sender} . n{receiver}" for sender, receiver in pairs)
     return f"iifname . oifname {{ {elements} }}"
-
-
-def _run(command: str, given: str = "") -> None:
-    """Run a command, and raise `RuntimeError` with its standard error if it fails."""
-    done = subprocess.run(command.split(), input=given, text=True, capture_output=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{command}: {done.stderr.strip()}")
