@@ -180,7 +180,7 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
         cluster.deny_inbound(5)
         await start_client(cluster, 5)
         await cluster.ready()
-        client_id = cluster[5].id
+        client_id = cluster[5]._kernel.node_id
         anchors = cluster[0]._kernel.members.gossip.core.anchors(client_id)
         first, second, _ = (n for n in range(5) if cluster[n].id in anchors)
 
