@@ -21,7 +21,7 @@ from microos._base.types import Address, NodeId, is_untrusted
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.driver import ECHO_PREFIX
 from microos._cluster.membership.health import health_of
-from microos._net.handshake import HandshakeConnection, PathProbe
+from microos._net.handshake import HandshakeConnection, Hello, PathProbe
 from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_probe
 from microos.discovery._record import must_be_dialable
 from microos.errors import RemoteProtocolError
@@ -192,6 +192,7 @@ class ReachabilityProber:
             for node_id, each in failures.items()
             if node_id not in left and each.hello.name not in names
         ]
+        targets: list[Hello | GossipMember] = [*absent[:TARGETS_PER_KIND], *chosen]
         return {
             node.node_id: PathResult(
                 node.name,
@@ -200,7 +201,7 @@ class ReachabilityProber:
                 is_called=node.node_id in called,
                 seen_from=failures[node.node_id].source if node.node_id in failures else "",
             )
-            for node in (*absent[:TARGETS_PER_KIND], *chosen)
+            for node in targets
         }
 
     async def _probe(self, node_id: NodeId, path: PathResult) -> PathResult:
