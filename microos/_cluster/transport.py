@@ -161,6 +161,7 @@ class NodeTransport:
                 wall_ms=int(self._clock.wall() * 1000),
                 remembered=local.remembered,
                 signer=self._keys,
+                received_at=self.links.watchdogs.received_at,
             ),
             boot=local.boot,
             label=label_hash(settings.cluster),

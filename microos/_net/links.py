@@ -147,8 +147,8 @@ class LinkManager:
         self._leaving = False
         self.counters: Counter[str] = Counter()
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
-        self._watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
-        self.data = DataConnections(self._watchdogs)
+        self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
+        self.data = DataConnections(self.watchdogs)
 
     # Public operations.
 
@@ -319,7 +319,7 @@ class LinkManager:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._watchdogs.run)
+                nursery.start_soon(self.watchdogs.run)
                 try:
                     for listener in listeners:
                         nursery.start_soon(self._accept, listener)
@@ -473,7 +473,7 @@ class LinkManager:
         if isinstance(response, UseData) and not (rejection or self._leaving):
             return None, await self.data.accept(connection, hello, response)
         if isinstance(response, ResumeRequest) and not rejection:
-            return None, await self._watchdogs.accept(connection, hello, response)
+            return None, await self.watchdogs.accept(connection, hello, response)
         if not isinstance(response, UseLink | UseData | ResumeRequest):
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
         if rejection or self._leaving or not isinstance(response, UseLink):
@@ -504,7 +504,7 @@ class LinkManager:
 
     async def _dial_for(self, peer: Peer, address: Address) -> None:
         result = await self.dial_leaf(address, peer.node_id) if self.dial_leaf else None
-        result = result or await self.dial(address, peer.node_id, self._watchdogs.dial_timeout)
+        result = result or await self.dial(address, peer.node_id, self.watchdogs.dial_timeout)
         peer.is_dialing = False
         if peer.link is not None:
             return
@@ -634,7 +634,7 @@ class LinkManager:
 
     def _link(self, connection: HandshakeConnection, hello: Hello, use: UseLink | None) -> PeerLink:
         """Turn the connection into a link. The caller must then run `_serve`."""
-        link = PeerLink(connection, hello, use, self._watchdogs)
+        link = PeerLink(connection, hello, use, self.watchdogs)
         self._live[link] = None
         peer = self._peer(hello.node_id)
         is_first = peer.link is None

@@ -238,6 +238,11 @@ class Watchdogs:
         self.all: dict[ConnectionWatchdog, None] = {}
         self.nursery: trio.Nursery | None = None
 
+    def received_at(self, node_id: NodeId) -> float:
+        """Return when bytes last arrived on any connection to a node. Cost: O(connections)."""
+        connections = (each.connection for each in self.all if each.connection.node_id == node_id)
+        return max((each.replay.received_at for each in connections), default=-inf)
+
     async def run(self) -> None:
         """Check every connection once per second, until cancelled."""
         clock = self.links.clock

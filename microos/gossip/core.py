@@ -26,6 +26,7 @@ Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lif
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from typing import Any
 
 from microos._base import limits
@@ -93,6 +94,7 @@ class Gossip:
         wall_ms: int,
         remembered: MemberFile | None = None,
         signer: AnnouncementSigner | None = None,
+        received_at: Callable[[NodeId], float] = lambda node_id: -inf,
     ) -> None:
         """Create a member table that contains only this node.
 
@@ -105,6 +107,7 @@ class Gossip:
             remembered: The contents of the member file, if there is one.
             signer: Signs and verifies members' announcements. Without a signer, announcements can
                 be forged.
+            received_at: Returns when bytes last arrived from a node over TCP.
 
         Raises:
             LimitError: If the name or the labels are too long.
@@ -120,7 +123,7 @@ class Gossip:
             signer=signer,
         )
         self._state = state
-        self._prober = Prober(state)
+        self._prober = Prober(state, received_at)
         self._pulls = RecordFetcher(state)
         self._updates = UpdateHandler(state, self._prober, self._pulls)
         self._exchange = StateExchange(state, self._prober, self._updates)

@@ -12,6 +12,7 @@ Source: SWIM (DSN 2002), §3.1; Lifeguard (arXiv:1707.00788).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
@@ -75,8 +76,9 @@ class Prober:
 
     handler: FailureHandler
 
-    def __init__(self, state: GossipState) -> None:
+    def __init__(self, state: GossipState, received_at: Callable[[NodeId], float]) -> None:
         self._state = state
+        self._received_at = received_at
         self.schedule = ProbeSchedule(state.random)
         self.probes: dict[int, PendingProbe] = {}
         self.probing: dict[NodeId, int] = {}
@@ -257,6 +259,10 @@ class Prober:
             return
         if not self._state.may_accuse(now):
             return
+        if not probe.uses_udp or probe.node_id in self._state.udp_blocked:
+            _, sent_at = self.pinged.get(seq, (None, inf))
+            if self._received_at(probe.node_id) > (sent_at + now) / 2:
+                return  # The member is still sending, so its ack is queued on a slow link.
         if entry is not None and entry.is_leaf and probe.purpose is ProbePurpose.PERIODIC:
             interval = self._state.settings.probe_interval
             if now - entry.heard_at < 2 * LEAF_SILENCE * interval:
