@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import subprocess
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -225,8 +225,8 @@ def record_snapshots(monkeypatch: pytest.MonkeyPatch, snapshots: list[Index]) ->
     """Record the log index of every snapshot that is taken for clients."""
 
     class Snapshot(streamer._SharedSnapshot):
-        def __init__(self, machines: CompositeMachine, members_only: Collection[int]) -> None:
-            super().__init__(machines, members_only)
+        def __init__(self, machines: CompositeMachine, chunks: list[bytes]) -> None:
+            super().__init__(machines, chunks)
             snapshots.append(self.index)
 
     monkeypatch.setattr(streamer, "_SharedSnapshot", Snapshot)
