@@ -338,7 +338,7 @@ class PeerLink:
         self.replay.close()
         self._awake.set()
 
-    def yield_to_spare(self) -> None:
+    def abort_unless_responsive(self) -> None:
         """Reset this link unless it responds soon, because the peer may consider it closed."""
         asked_at, received = self._clock.now(), self.replay.received
 
@@ -346,7 +346,7 @@ class PeerLink:
             if self.ended or self.replay.received > received:
                 return
             if self._clock.now() > asked_at + SUSPECT_PROBE_WAIT + LATE_TIMER:
-                self.yield_to_spare()
+                self.abort_unless_responsive()
             else:
                 self.abort()
 

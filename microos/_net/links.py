@@ -464,6 +464,8 @@ class LinkManager:
         rejection = self.rejection_reason(hello, connection)
         if rejection and rejection not in MUTUAL_REJECTIONS:
             return None, preface + link_frame(Bye(rejection))
+        peer = self._peers.get(hello.node_id)
+        confirmed = None if peer is None else peer.confirmed_link
         await connection.stream.send_all(preface + link_frame(self.me()))
         response = await connection.message()
         if isinstance(response, Bye):
@@ -478,7 +480,7 @@ class LinkManager:
             raise RemoteProtocolError(f"expected UseLink or Bye, got {type(response).__name__}")
         if rejection or self._leaving or not isinstance(response, UseLink):
             return None, link_frame(Bye(rejection or "leave"))
-        return self._link(connection, hello, response), b""
+        return self._link(connection, hello, response, confirmed), b""
 
     async def _control(self, stream: ByteStream) -> None:
         if self.on_control is None:
@@ -585,7 +587,7 @@ class LinkManager:
             reply = link_frame(Bye(bye_reason))
             self._nursery.start_soon(self._close_outbound, connection, reply)
         else:
-            self._nursery.start_soon(self._serve, self._link(connection, hello, None))
+            self._nursery.start_soon(self._serve, self._link(connection, hello))
         return DialResult(outcome, hello.node_id, hello.boot)
 
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
@@ -632,13 +634,19 @@ class LinkManager:
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 
-    def _link(self, connection: HandshakeConnection, hello: Hello, use: UseLink | None) -> PeerLink:
+    def _link(
+        self,
+        connection: HandshakeConnection,
+        hello: Hello,
+        use: UseLink | None = None,
+        confirmed: PeerLink | None = None,
+    ) -> PeerLink:
         """Turn the connection into a link. The caller must then run `_serve`."""
         link = PeerLink(connection, hello, use, self.watchdogs)
         self._live[link] = None
         peer = self._peer(hello.node_id)
         is_first = peer.link is None
-        ended = peer.add_link(link)
+        ended = peer.add_link(link, confirmed)
         if ended is not None:
             self.counters["links.lost"] += 1
             self.data.link_lost(ended.node_id, linger=False)

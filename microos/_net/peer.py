@@ -2,18 +2,20 @@
 
 Two processes can end up with two connections to each other, either because both dialed
 simultaneously or because one side redialed before the other noticed that the first connection had
-been lost. Both sides must pick the same connection as the link, and at least one connection must
-always stay open:
+been lost. Both sides must pick the same connection as the link, and if one side has lost a link,
+the other must report it as lost too:
 
 | second connection | result |
 |---|---|
 | dialed by the same side | It replaces the first, which the dialer must have lost. |
+| dialed after using the first | It replaces the first, which the dialer must have lost. |
 | dialed by the lower boot ID | It replaces the first, whose dialer sends `Bye(duplicate)`. |
 | dialed by the higher boot ID | It becomes the spare, and the first is probed for liveness. |
 
 The process with the higher boot ID closes its outbound connection as soon as it accepts the peer's
-inbound connection. Until then, both connections remain usable. A connection from a restarted peer,
-which has a new boot ID, replaces all existing connections.
+inbound connection. Until then, both connections remain usable. The spare never becomes the link,
+because responses to the calls on it may have been lost with the first connection. A connection from
+a restarted peer, which has a new boot ID, replaces all existing connections.
 """
 
 from __future__ import annotations
@@ -50,8 +52,17 @@ class Peer:
 
     # Link selection.
 
-    def add_link(self, link: PeerLink) -> PeerLink | None:
+    @property
+    def confirmed_link(self) -> PeerLink | None:
+        """The link, if the peer has sent anything on it."""
+        return self.link if self.link is not None and self.link.replay.received else None
+
+    def add_link(self, link: PeerLink, confirmed: PeerLink | None) -> PeerLink | None:
         """Add a new connection, resolving duplicates as described in the module docstring.
+
+        Args:
+            confirmed: The `confirmed_link` at the time when we responded to the dialer's `Hello`.
+                The dialer had no link after that, so it has lost this one.
 
         Returns:
             The previous link if the peer has lost it or has restarted, and None otherwise. The
@@ -61,13 +72,12 @@ class Peer:
         if old is None:
             self._use(link)
         elif old.boot != link.boot:
-            self.spare = None
             old.abort()
-            if spare is not None:
-                spare.abort()
+            self._reset_spare()
             self._use(link)
             return old
-        elif old.inbound == link.inbound:
+        elif old.inbound == link.inbound or old is confirmed:
+            self._reset_spare()
             self._use(link)
             old.retire()
             return old
@@ -81,7 +91,7 @@ class Peer:
             if spare is not None:
                 spare.retire()
             self.spare = link
-            old.yield_to_spare()
+            old.abort_unless_responsive()
         return None
 
     def remove_link(self, link: PeerLink) -> bool:
@@ -92,11 +102,13 @@ class Peer:
             return False
         link.outbox = None
         self.link = None
-        if self.spare is None:
-            return True
-        spare, self.spare = self.spare, None
-        self._use(spare)
-        return False
+        self._reset_spare()
+        return True
+
+    def _reset_spare(self) -> None:
+        if self.spare is not None:
+            self.spare.abort()
+        self.spare = None
 
     def close(self, reason: str) -> None:
         """Send `Bye` on all connections and remove them."""

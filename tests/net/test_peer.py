@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -130,7 +131,7 @@ async def test_smaller_boot_id_keeps_its_own_connection(
     assert await received(dialled) == []
 
 
-async def test_spare_connection_replaces_a_broken_link(
+async def test_spare_connection_is_reset_with_a_broken_link(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
@@ -141,25 +142,23 @@ async def test_spare_connection_replaces_a_broken_link(
 
     accepted.stream.abort()
     await trio.sleep(0.1)
-    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
 
-    assert await received(dialled) == [LinkProbe(0), b"over the spare"]
-    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp]
+    with pytest.raises(trio.BrokenResourceError):
+        await dialled.stream.receive_some(1)
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp, LinkLost]
 
 
-async def test_link_lost_by_the_other_side_is_replaced_immediately(
+async def test_link_lost_by_the_other_side_before_its_first_frame_is_reported(
     sim: Simulation, autojump_clock: MockClock
 ) -> None:
     node = await sim.node("a", 1)
     peer = ScriptedPeer(sim, 7)
     await peer.accept(node)
-    dialled = await peer.dial(node)
+    await peer.dial(node)
     await trio.sleep(SUSPECT_PROBE_WAIT + 0.1)
 
-    node.links.send(peer.hello.node_id, Channel.RAFT, b"over the spare")
-
-    assert await received(dialled) == [LinkProbe(0), b"over the spare"]
-    assert node.connections == 1
+    assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp, LinkLost]
+    assert node.connections == 0
 
 
 async def test_silent_link_is_reset_once_its_peer_denies_having_it(
@@ -195,3 +194,27 @@ async def test_second_connection_of_one_side_replaces_the_first(
     assert await received(second) == [b"over the second"]
     assert await received(first) == []
     assert [type(diagnostic) for diagnostic in node.diagnostics] == [LinkUp, LinkLost, LinkUp]
+
+
+@pytest.mark.parametrize("boots", [(1, 2), (2, 1)])
+@pytest.mark.parametrize("first_dialer", [0, 1])
+async def test_a_link_that_one_side_has_lost_is_reported_by_both(
+    sim: Simulation, autojump_clock: MockClock, boots: tuple[int, int], first_dialer: int
+) -> None:
+    a, b = nodes = await sim.node("a", boots[0]), await sim.node("b", boots[1])
+    nodes[first_dialer].send(nodes[1 - first_dialer])
+    await trio.sleep(2.0)
+    [link] = b.open_links
+    link.stream.host.silent = True  # type: ignore[attr-defined]
+    link.abort()
+    await until(lambda: bool(b.losses))
+    link.stream.host.silent = False  # type: ignore[attr-defined]
+
+    b.send(a, b"request")
+    await until(lambda: b"request" in a.bodies)
+    a.send(b, b"response")
+    await trio.sleep(0.1)
+
+    assert b.bodies[-1:] == [b"response"]
+    for node in nodes:
+        assert [type(each) for each in node.diagnostics] == [LinkUp, LinkLost, LinkUp]
