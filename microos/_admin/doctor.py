@@ -25,7 +25,6 @@ from microos._base.types import NodeId, region_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.log_record import LogRecord
-from microos.discovery._record import must_be_dialable
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
@@ -197,7 +196,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
                     member.node_id in owners,
                     usage,
                     ahead,
-                    must_be_dialable(member),
+                    not member.is_leaf,
                 )
             )
     since = started_at - RECENT_WINDOW

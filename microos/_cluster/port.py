@@ -166,9 +166,9 @@ async def bind(
     Raises:
         UnavailableError: If all ports are in use, or the address doesn't belong to this host.
     """
-    wanted, advertised = settings._port_ranges()
-    host = wanted.host or LOOPBACK[""]
-    ports = list(wanted.ports) if wanted.first else []
+    configured, advertised = settings._port_ranges()
+    host = configured.host or LOOPBACK[""]
+    ports = list(configured.ports) if configured.first else []
     if not (ports and needs_port):
         ports += [0] * BIND_ATTEMPTS
     for port in ports:
@@ -179,17 +179,17 @@ async def bind(
                 continue
             is_foreign = error.errno == errno.EADDRNOTAVAIL
             raise UnavailableError(
-                f"cannot listen on {wanted}: {error.strerror or error}; set `bind` to "
+                f"cannot listen on {configured}: {error.strerror or error}; set `bind` to "
                 + ("a local IP address" if is_foreign else "a different port"),
                 reason="bind",
             ) from error
         bound = listener.address
-        if wanted.first and not port:
-            reason = f"{wanted} is in use, but a client without services needs no fixed port"
+        if configured.first and not port:
+            reason = f"{configured} is in use, but a client without services needs no fixed port"
             runtime.observe("node", RandomPortChosen(bound.port, reason))
-        public_port = advertised.first + port - wanted.first if port else bound.port
+        public_port = advertised.first + port - configured.first if port else bound.port
         return listener, udp, Address(advertised.host or bound.host, public_port)
-    raise UnavailableError(_describe_exhaustion(wanted, settings), reason="bind")
+    raise UnavailableError(_describe_exhaustion(configured, settings), reason="bind")
 
 
 async def _listen(network: Network, address: Address) -> tuple[StreamListener, UdpSocket]:
@@ -201,16 +201,16 @@ async def _listen(network: Network, address: Address) -> tuple[StreamListener, U
         raise
 
 
-def _describe_exhaustion(wanted: PortRange, settings: Settings) -> str:
-    if len(wanted.ports) > 1 or settings.raft.observer:
+def _describe_exhaustion(bind: PortRange, settings: Settings) -> str:
+    if len(bind.ports) > 1 or settings.raft.observer:
         return (
-            f"cannot listen on {wanted}: every port is in use; widen the range in `bind`, which "
+            f"cannot listen on {bind}: every port is in use; widen the range in `bind`, which "
             "needs a port for each process, including old workers that overlap with new ones "
             "during a restart"
         )
-    example = _example_range(wanted)
+    example = _example_range(bind)
     return (
-        f"cannot listen on {wanted}: the port is in use; stop the process that is using the port, "
+        f"cannot listen on {bind}: the port is in use; stop the process that is using the port, "
         f"or set `bind` to a different port, or to a range such as {example} if several processes "
         "share the setting"
     )

@@ -1,16 +1,16 @@
 """Connects to a leaf (`gossip/members.py`), which may not accept connections.
 
-The dialer tries the leaf's address first. If that doesn't work promptly, it asks the leaf to dial
-back, through the nodes that the leaf keeps links to. If the leaf can't reach the dialer either,
-such a relay carries the connection as a *tunnel*:
+The dialer tries the leaf's address first. If that doesn't work promptly, it asks the leaf to open
+the connection instead (*connection reversal*), through the nodes that the leaf keeps links to. If
+the leaf can't reach the dialer either, such a relay carries the connection as a *tunnel*:
 
-    dialer ── DIAL_BACK ─▶ relay ── DIAL_BACK ─▶ leaf
+    dialer ─── REVERSE ──▶ relay ─── REVERSE ──▶ leaf
            ◀──────────────── TCP ───────────────
            ◀── DATA, ACK ─▶ relay ◀── DATA, ACK ─▶       only if TCP fails too
 
 Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a relay
 vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is lost.
-Untrusted clients can't send these frames, so they only ever dial back.
+Untrusted clients can't send these frames, so they reverse connections but never use tunnels.
 
 Sources: connection reversal and relaying in RFC 5128, §3.1 and §3.2.
 """
@@ -42,7 +42,8 @@ WINDOW = 64 * limits.KIB
 class RelayKind(IntEnum):
     """What a `RelayFrame` means."""
 
-    DIAL_BACK = 0
+    REVERSE = 0
+    """Asks the leaf to connect to the sender."""
     OPEN = 1
     DATA = 2
     """Data at `offset`, or the end of the stream if there is none."""
@@ -61,7 +62,7 @@ class RelayFrame(msgspec.Struct, frozen=True, array_like=True):
     offset: int = 0
     data: bytes = b""
     address: Address | None = None
-    """Where to dial back, unless the dialer is a leaf itself."""
+    """Where the leaf should connect to, unless the dialer is a leaf itself."""
     is_forwarded: bool = False
 
 
@@ -180,7 +181,7 @@ class Rendezvous:
         """The open tunnels by relay, peer and number. They count toward `limits.LINKS_MAX`."""
         self._asked: dict[NodeId, set[NodeId]] = {}
         """For each leaf that is being dialed, the relays that may have a link to it."""
-        self._dialing_back: set[NodeId] = set()
+        self._reversing: set[NodeId] = set()
         self._changed = trio.lowlevel.ParkingLot()
 
     async def dial(
@@ -205,7 +206,7 @@ class Rendezvous:
                 await has_failed.wait()
             if self._links.is_linked(leaf_id):
                 return result
-            request = RelayFrame(RelayKind.DIAL_BACK, leaf_id, address=own)
+            request = RelayFrame(RelayKind.REVERSE, leaf_id, address=own)
             asked = self._asked[leaf_id] = {n for n in relays if self._send(n, request)}
             # The leaf may need one dial to find out that it must use a tunnel.
             with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
@@ -238,11 +239,11 @@ class Rendezvous:
             self._forward(frame, sender)
         elif key in self._tunnels:
             self._tunnels[key].receive(frame)
-        elif frame.kind is RelayKind.DIAL_BACK:
-            is_new = not (frame.peer in self._dialing_back or frame.peer == self._local.node_id)
-            if is_new and len(self._dialing_back) < limits.HANDSHAKES_MAX:
-                self._dialing_back.add(frame.peer)
-                self._tasks.spawn(lambda: self._dial_back(frame.peer, frame.address, sender))
+        elif frame.kind is RelayKind.REVERSE:
+            is_new = not (frame.peer in self._reversing or frame.peer == self._local.node_id)
+            if is_new and len(self._reversing) < limits.HANDSHAKES_MAX:
+                self._reversing.add(frame.peer)
+                self._tasks.spawn(lambda: self._reverse(frame.peer, frame.address, sender))
         elif frame.kind is RelayKind.OPEN and not self._local.is_untrusted:
             self._links.adopt(self._create_tunnel(*key))
         elif frame.kind is RelayKind.RESET and not frame.tunnel:
@@ -259,7 +260,7 @@ class Rendezvous:
             reset = RelayFrame(RelayKind.RESET, frame.peer, frame.tunnel, is_forwarded=True)
             self._send(sender, reset)
 
-    async def _dial_back(self, node_id: NodeId, address: Address | None, relay_id: NodeId) -> None:
+    async def _reverse(self, node_id: NodeId, address: Address | None, relay_id: NodeId) -> None:
         links = self._links
         try:
             if address is not None:
@@ -273,7 +274,7 @@ class Rendezvous:
             if result.outcome != "ok":
                 tunnel.abort()
         finally:
-            self._dialing_back.remove(node_id)
+            self._reversing.remove(node_id)
 
     def _create_tunnel(self, relay_id: NodeId, peer_id: NodeId, number: int) -> Tunnel:
         def send(kind: RelayKind, offset: int, data: bytes) -> bool:

@@ -260,10 +260,10 @@ class Watchdogs:
         self, connection: HandshakeConnection, hello: Hello, request: ResumeRequest
     ) -> bytes:
         """Hand an authenticated connection to its watchdog, or return the frame that rejects it."""
-        wanted = hello.node_id, hello.boot, request.id
+        requested = hello.node_id, hello.boot, request.id
         for watchdog in self.all:
             each = watchdog.connection
-            if (each.node_id, each.boot, each.replay.id) == wanted:
+            if (each.node_id, each.boot, each.replay.id) == requested:
                 return await watchdog.accept(connection, request)
         return link_frame(ResumeResponse("unknown"))
 

@@ -31,7 +31,7 @@ from microos._security.access import AccessDenied
 from microos.discovery._record import ServiceRecord, Subscription, decode_record, is_internal
 from microos.discovery._self_preservation import SelfPreservation
 from microos.errors import LimitError, RemoteProtocolError
-from microos.gossip.members import GossipMember, MemberState, is_leaf, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 
 RECENT_DEATH_WINDOW = 60.0
 """Seconds after a node's death during which `_count_recent` still counts its instances."""
@@ -451,7 +451,7 @@ class Discovery(Handle):
         # A node declared dead may merely be partitioned, so keep counting it unless a live node has
         # taken over its name or address.
         live = [member for member in members if member.state <= MemberState.SUSPECT]
-        taken = {m.name for m in live} | {m.address for m in live if not is_leaf(m.labels)}
+        taken = {m.name for m in live} | {m.address for m in live if not m.is_leaf}
         expiries = [
             inf if member.state <= MemberState.SUSPECT else member.since + RECENT_DEATH_WINDOW
             for member in members

@@ -6,7 +6,6 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos.gossip.members import GossipMember, is_leaf
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 _Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_LENGTH)]
@@ -58,8 +57,3 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]
 decode_record: Decoder[tuple[ServiceRecord, ...]] = Decoder(Record)
-
-
-def must_be_dialable(member: GossipMember) -> bool:
-    """Return whether others need to connect to a node: all but the clients that serve nothing."""
-    return not is_leaf(member.labels)

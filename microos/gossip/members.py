@@ -142,10 +142,10 @@ class GossipMember(msgspec.Struct, frozen=True):
         """Whether the member is a client node, which owns no keys and never votes."""
         return CLIENT in self.labels
 
-
-def is_leaf(labels: dict[str, str]) -> bool:
-    """Return whether these are the labels of a client that needs no inbound connections."""
-    return labels.get(CLIENT) == LEAF
+    @property
+    def is_leaf(self) -> bool:
+        """Whether the member is a client that serves no calls, and so needs no inbound port."""
+        return self.labels.get(CLIENT) == LEAF
 
 
 def listed_members(members: Sequence[GossipMember]) -> list[GossipMember]:
@@ -235,7 +235,7 @@ class MemberEntry(msgspec.Struct, eq=False):
 
     @property
     def is_leaf(self) -> bool:
-        return is_leaf(self.labels)
+        return self.labels.get(CLIENT) == LEAF
 
     def overridden_by(self, incarnation: int, state: MemberState) -> bool:
         """Return whether an update with this incarnation and state overrides the entry."""
@@ -333,11 +333,14 @@ class GossipTable:
         """Put a member in the ring, among the leaves or in neither, as its entry requires."""
         node_id, position = entry.node_id, _ring_position(entry.node_id)
         index = bisect_left(self.ring, position)
-        was = self.ring[index : index + 1] == [position], node_id in self.leaves
+        was_in_ring = self.ring[index : index + 1] == [position]
         in_ring, in_leaves = entry.is_live and not entry.is_leaf, entry.is_live and entry.is_leaf
-        if was == (in_ring, in_leaves):
+        if in_ring == was_in_ring and in_leaves == (node_id in self.leaves):
             return
-        self.ring[index : index + was[0]] = [position] * in_ring
+        if was_in_ring:
+            del self.ring[index]
+        if in_ring:
+            self.ring.insert(index, position)
         self.leaves.pop(node_id, None)
         if in_leaves:
             self.leaves[node_id] = None

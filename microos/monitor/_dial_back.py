@@ -20,7 +20,6 @@ from microos._base.types import Address, NodeId, is_loopback, is_untrusted, regi
 from microos._cluster.kernel import Kernel
 from microos._net.handshake import Hello, PathProbe
 from microos._net.path_probe import TcpProbe, probe_tcp
-from microos.discovery._record import must_be_dialable
 from microos.gossip.members import MemberState
 
 DIAL_BACK_TIMEOUT = 1.5
@@ -136,7 +135,7 @@ class DialBack:
             for member in kernel.members.all()
             if member.state is MemberState.ALIVE
             and not is_untrusted(member.node_id)
-            and must_be_dialable(member)
+            and not member.is_leaf
         }
         # The members' own addresses may be just as wrong as ours, so prefer the seeds.
         seeds, missing = kernel.finder.seeds.addresses(), kernel.members.gossip.core.seeds_missing()

@@ -29,7 +29,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
-from microos.discovery._record import decode_record, is_internal, must_be_dialable
+from microos.discovery._record import decode_record, is_internal
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
@@ -451,7 +451,7 @@ class Monitor(Handle):
             await clock.sleep_until(clock.now() + DIAL_BACK_DELAY)
             await self._prober.dial_back.check()
 
-        if any(m.node_id == kernel.node_id and must_be_dialable(m) for m in kernel.members.all()):
+        if any(m.node_id == kernel.node_id and not m.is_leaf for m in kernel.members.all()):
             self._is_dial_back_started = True
             kernel.tasks.spawn(check)
 

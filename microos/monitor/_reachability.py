@@ -23,7 +23,6 @@ from microos._cluster.membership.driver import ECHO_PREFIX
 from microos._cluster.membership.health import health_of
 from microos._net.handshake import HandshakeConnection, Hello, PathProbe
 from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_probe
-from microos.discovery._record import must_be_dialable
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._dial_back import DialBack
@@ -170,7 +169,7 @@ class ReachabilityProber:
         candidates = [
             member
             for member in live.values()
-            if (member.node_id in called or must_be_dialable(member))
+            if (member.node_id in called or not member.is_leaf)
             and health_of(member).phase != "draining"
         ]
         # Every node samples its successors by ID, so that the samples cover the whole cluster.
@@ -206,10 +205,8 @@ class ReachabilityProber:
 
     async def _probe(self, node_id: NodeId, path: PathResult) -> PathResult:
         kernel, request = self._kernel, PathProbe(padding=bytes(LARGE_FRAME))
-        [own] = [member for member in kernel.members.all() if member.node_id == kernel.node_id]
-        uses_udp = must_be_dialable(own) and not (
-            kernel.local.is_untrusted or is_untrusted(node_id)
-        )
+        is_leaf = kernel.members.gossip.is_leaf(kernel.node_id)
+        uses_udp = not (is_leaf or kernel.local.is_untrusted or is_untrusted(node_id))
         echoed: list[int] = []
         large = kernel.settings.gossip.datagram_size - limits.DATAGRAM_HEADER - limits.DATAGRAM_TAG
 
@@ -218,8 +215,9 @@ class ReachabilityProber:
                 echoed.append(size)
 
         async with trio.open_nursery() as nursery:
-            for size in (0, large) * uses_udp:
-                nursery.start_soon(echo, size)
+            if uses_udp:
+                nursery.start_soon(echo, 0)
+                nursery.start_soon(echo, large)
             tcp = await probe_tcp(self._links, path.address, node_id, request, PROBE_TIMEOUT)
             if tcp.outcome not in ("ok", "mtu", "stalled"):
                 nursery.cancel_scope.cancel()  # The finding about TCP will cover UDP as well.

@@ -61,9 +61,8 @@ class SeedList(msgspec.Struct, frozen=True, array_like=True):
     """The `bootstrap_expect` setting."""
 
     def __str__(self) -> str:
-        return ", ".join(self.entries) + f" with bootstrap_expect={self.expected}" * bool(
-            self.expected
-        )
+        entries = ", ".join(self.entries)
+        return f"{entries} with bootstrap_expect={self.expected}" if self.expected else entries
 
 
 class AcceptorSet(msgspec.Struct, frozen=True):

@@ -153,4 +153,6 @@ def _shortfall(doubtful: Sequence[str], *, is_filled: bool) -> str:
             f"seeds: some addresses of {', '.join(doubtful)} don't respond, and may belong to "
             "other nodes; remove them from DNS, or use IP addresses as seeds"
         )
-    return f"seeds: several seeds reach the same node; list each node once, {_REMEDY}" * is_filled
+    if is_filled:
+        return f"seeds: several seeds reach the same node; list each node once, {_REMEDY}"
+    return ""

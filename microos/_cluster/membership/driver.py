@@ -47,7 +47,7 @@ from microos.gossip.diagnostics import (
     MemberRefuted,
     MemberRestarted,
 )
-from microos.gossip.members import GossipMember, MemberFile, MemberState, is_leaf
+from microos.gossip.members import GossipMember, MemberFile, MemberState
 from microos.gossip.messages import (
     STATE_KINDS,
     DialCompleted,
@@ -114,7 +114,7 @@ class GossipDriver:
 
     def is_leaf(self, node_id: NodeId) -> bool:
         member = self._by_id.get(node_id)
-        return member is not None and is_leaf(member.labels)
+        return member is not None and member.is_leaf
 
     def name_of(self, node_id: NodeId) -> str:
         """Return a node's display name, or its ID if the name is unknown."""

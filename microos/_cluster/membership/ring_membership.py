@@ -22,7 +22,7 @@ from microos._base.types import NodeId, is_untrusted
 from microos._cluster.membership.driver import GossipDriver
 from microos._cluster.membership.health import health_of
 from microos.errors import RemoteProtocolError
-from microos.gossip.members import OBSERVER, GossipMember, MemberState, is_leaf
+from microos.gossip.members import OBSERVER, GossipMember, MemberState
 from microos.raft.health import MemberHealth
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.reports import RingMemberTable, RingMemberView
@@ -209,7 +209,7 @@ class RingMembership:
         }
         dead = [member for member in members if member.state is MemberState.DEAD]
         names = Counter(member.name for member in dead)
-        addresses = Counter(member.address for member in dead if not is_leaf(member.labels))
+        addresses = Counter(member.address for member in dead if not member.is_leaf)
         views = []
         for member in members:
             advert = self._advert(member)

@@ -34,7 +34,7 @@ from microos._cluster.membership.roster import (
 from microos._cluster.membership.seeds import SeedResolver
 from microos._storage.files import write_small
 from microos.errors import LimitError, MicroosError, StorageError
-from microos.gossip.members import GossipMember, is_leaf
+from microos.gossip.members import GossipMember
 from microos.rpc.messages import LONG_POLL
 
 TIMEOUT = 2.0
@@ -136,7 +136,7 @@ class UntrustedClient:
                 me.record,
                 health,
                 self._has_left,
-                is_leaf(me.labels),
+                me.is_leaf,
             )
             is_alive = self._session is not None and not self._session.lost
             if command == self._announced and (is_alive or self._has_left):
