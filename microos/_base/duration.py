@@ -45,6 +45,14 @@ class DerivedTimeouts(Struct, frozen=True):
         return max(0.5, 2 * self.urgent_probe)
 
     @property
+    def failover(self) -> float:
+        """The time before a client fails over from an unresponsive, leaderless or removed member.
+
+        It outlasts the replacement of a dropped link, whose probe is sent up to a second late.
+        """
+        return 1.0 + 2 * self.routine_probe
+
+    @property
     def ttl_min(self) -> float:
         """The shortest session TTL, which lets a session survive an election."""
         return 2 * self.election

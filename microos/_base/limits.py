@@ -81,6 +81,9 @@ This is well above what socket buffers hold. A connection that has discarded out
 instead of resumed.
 """
 
+UNTRUSTED_REPLAY_BYTES = 8 * MIB
+"""The same limit for an untrusted client, which can read its input without acknowledging it."""
+
 REPLACED_STREAMS_MAX = 4
 """How many replaced sockets of one connection stay open while its peer hasn't switched yet."""
 

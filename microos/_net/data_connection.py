@@ -124,7 +124,7 @@ class DataConnection:
         self.reads = 0
         self.is_used = False
         """Whether a frame has been sent since the node's thread last reset this flag."""
-        self.replay = ReplayBuffer(id, connection.unread, watchdogs.links.clock.now())
+        self.replay = ReplayBuffer(id, self.node_id, connection.unread, watchdogs.links.clock.now())
         # The acceptor normally never probes, because the dialer may be a thread that only reads
         # while it makes a call or sends its own probe.
         idle_after = IDLE_BEFORE_PROBE if inbound else CHECK_INTERVAL

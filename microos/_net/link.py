@@ -82,7 +82,7 @@ class PeerLink:
         self.finished = trio.Event()
         self.frames_in = 0
         use = use or UseLink(links.random.getrandbits(62))
-        self.replay = ReplayBuffer(use.id, connection.unread, links.clock.now())
+        self.replay = ReplayBuffer(use.id, self.node_id, connection.unread, links.clock.now())
         self.watchdog = ConnectionWatchdog(watchdogs, self)
 
         self._clock = links.clock

@@ -39,7 +39,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
 from microos._base.duration import DerivedTimeouts
-from microos._base.types import Address, BootId, NodeId, RandomSource
+from microos._base.types import Address, BootId, NodeId, RandomSource, is_untrusted
 from microos._net.diagnostics import ConnectionReplaced, ConnectionStalled, LinkDiagnostic
 from microos._net.handshake import (
     Bye,
@@ -84,7 +84,7 @@ CONNECTION_ERRORS = (
 class ReplayBuffer:
     """A connection's byte counts and unacknowledged output. Only its own thread may modify it."""
 
-    def __init__(self, id: int, received: int, now: float) -> None:
+    def __init__(self, id: int, peer_id: NodeId, received: int, now: float) -> None:
         self.id = id
         """A random number that identifies the connection across replacements."""
         self.sent = 0
@@ -98,6 +98,9 @@ class ReplayBuffer:
         """The offset of the oldest byte that can still be replayed."""
         self.is_switching = False
         """Whether input must pass through `skip_replayed`."""
+        self._size_max = (
+            limits.UNTRUSTED_REPLAY_BYTES if is_untrusted(peer_id) else limits.REPLAY_BYTES
+        )
         self._chunks: deque[bytes] = deque()
         self._header = b""
         self._skipped = 0
@@ -107,8 +110,8 @@ class ReplayBuffer:
         """Keep data that is about to be written."""
         self._chunks.append(data)
         self.sent += len(data)
-        if self.sent - self.start > limits.REPLAY_BYTES:
-            self._trim(self.sent - limits.REPLAY_BYTES // 2)
+        if self.sent - self.start > self._size_max:
+            self._trim(self.sent - self._size_max // 2)
 
     def acknowledge(self, count: int) -> None:
         """Process a byte count that the peer has just reported on the connection itself."""

@@ -76,6 +76,8 @@ class Inflights:
 class CatchUp:
     """The state of a follower for which the leader retains its log."""
 
+    is_fetching: bool = False
+    """Whether the follower is new, and can't respond until it has fetched a snapshot by itself."""
     lag: int | None = None
     """How many entries the follower lacked at the last compaction after its snapshot."""
     setbacks: int = 0

@@ -102,8 +102,8 @@ class LogReplication:
                     window=Inflights(self._settings.inflight_max, limit),
                     active=active,
                 )
-                if not is_first:  # A promoted observer fetches a snapshot by itself.
-                    progress.catch_up = CatchUp()
+                if not is_first:  # It may be a promoted observer.
+                    progress.catch_up = CatchUp(is_fetching=True)
                 self.schedule(node_id, empty=True)
 
     def forget_removed(self, configuration: Configuration) -> None:
@@ -322,7 +322,9 @@ class LogReplication:
         }
         checks_max = 2 * self._settings.dead_after / self._settings.election_timeout_max
         for progress in self.progress.values():
-            if (catch_up := progress.catch_up) is not None:
+            catch_up = progress.catch_up
+            # If a new follower dies before its first response, the autopilot removes it.
+            if catch_up is not None and (progress.match or not catch_up.is_fetching):
                 catch_up.silent_checks = 0 if progress.active else catch_up.silent_checks + 1
                 if catch_up.silent_checks > checks_max:
                     progress.catch_up = None

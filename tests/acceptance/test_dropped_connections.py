@@ -9,6 +9,8 @@ import pytest
 from microos._base.duration import DerivedTimeouts
 from microos._net.diagnostics import LinkLost
 from microos.settings import Settings
+from microos.testing._sim.network import FaultProfile
+from microos.testing._sim.simulation import MILLISECOND
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_untrusted_clients import instances, join_client, thumbnails
@@ -70,3 +72,19 @@ def test_an_untrusted_client_stays_present_and_keeps_following_the_state() -> No
         assert losses_since(cluster, start) == []
 
     run_cluster(scenario, 4, settings=SETTINGS, services=thumbnails, first=0)
+
+
+def test_a_distant_client_does_not_fail_over_while_its_link_is_replaced() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready(120.0)
+        await start_client(cluster, CLIENT)
+        log = cluster[CLIENT]._kernel.log
+        await cluster.wait_until(lambda: log.has_leader, 10.0)
+        for _ in range(3):
+            drop(cluster, "to client")
+            for _ in range(73):
+                await cluster.sleep(0.1)
+                assert log.has_leader
+
+    distant = FaultProfile(latency_min_ns=100 * MILLISECOND, rare=False, bias=False)
+    run_cluster(scenario, 4, first=3, settings=Settings.wan(), fault_profile=distant)

@@ -114,6 +114,29 @@ def test_a_node_catches_up_after_one_snapshot(role: str) -> None:
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
+@pytest.mark.system
+def test_a_promoted_observer_needs_one_snapshot_however_long_it_takes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await fill_config(cluster)
+        for number in (1, 2):
+            cluster.start(number, ring=NO_REPLICAS)
+            await cluster.wait_until(partial(is_ready, cluster, number), 30.0)
+        log = cluster[2]._kernel.log
+        await cluster.wait_until(lambda: log.member_group is None, 10.0)
+        cluster.start_soon(partial(keep_writing, cluster, RATE // 10))
+        cluster.throttle(2, RATE // 3)
+        snapshots = len(notes(cluster, SnapshotStarted))
+
+        await cluster.stop(1)
+        await cluster.wait_until(lambda: bool(log.member_group) and is_current(cluster, 2), 150.0)
+
+        assert len(notes(cluster, SnapshotStarted)) == snapshots
+
+    settings = SETTINGS.replace(raft={"voters": 1, "learners": 1, "dead_after": 10.0})
+    run_cluster(scenario, 3, first=1, seeds=1, settings=settings)
+
+
 def test_an_untrusted_client_catches_up_with_its_views() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)

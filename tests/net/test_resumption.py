@@ -9,7 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from microos._base import limits
+from microos._base.types import NodeId
 from microos._net.diagnostics import ConnectionStalled
+from microos._net.resumption import ReplayBuffer
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
 
@@ -118,3 +120,11 @@ async def test_a_link_that_has_discarded_unacknowledged_output_is_closed_instead
     await until(lambda: bool(a.losses))
 
     assert b.bodies == []
+
+
+def test_an_untrusted_client_that_never_acknowledges_pins_no_more_than_an_outbox() -> None:
+    replay, data = ReplayBuffer(1, NodeId("a" * 15 + "-" + "b" * 16), 0, 0.0), bytes(limits.MIB)
+
+    for _ in range(40):
+        replay.record(data)
+        assert replay.sent - replay.start <= limits.LINK_OUTBOX_BYTES

@@ -27,9 +27,6 @@ BARRIER = "microos.barrier"
 PROBE = "microos.probe"
 """Like `BARRIER`, but a quorum confirmation is cached for `PROBE_AGE` seconds."""
 
-MEMBER_TIMEOUT = 2.0
-"""Seconds before a client fails over from a member that is unresponsive, leaderless or removed."""
-
 PROBE_AGE = 1.0
 """Seconds for which a member reuses one read barrier to respond to all probes, so that the leader's
 load doesn't grow with the number of clients.

@@ -13,10 +13,10 @@ commands moves to the leader if the leader has room, because that saves two mess
 
 An idle stream is indistinguishable from a broken link. The client therefore probes the member every
 `PROBE_INTERVAL` seconds to obtain a log index that a majority has recently confirmed. If the client
-hasn't applied that index within `MEMBER_TIMEOUT`, it reports its state as stale and fails over, so
-staleness goes undetected for at most `STALE_AFTER` seconds. If data is still arriving, however, the
-link is merely slow. The client then stays for as long as it gains on the member, because only that
-member retains the entries that it needs.
+hasn't applied that index within `DerivedTimeouts.failover`, it reports its state as stale and fails
+over, so staleness goes undetected for at most that long plus `PROBE_AGE` and `PROBE_INTERVAL`. If
+data is still arriving, however, the link is merely slow. The client then stays for as long as it
+gains on the member, because only that member retains the entries that it needs.
 
 An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
 snapshot from a member and initializes its own log from that snapshot.
@@ -46,9 +46,7 @@ from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,
     FEED,
-    MEMBER_TIMEOUT,
     PROBE,
-    PROBE_AGE,
     SLOW_LINK,
     VACANCY,
     CommitRequest,
@@ -83,9 +81,6 @@ RETRY_DELAY = 0.1
 
 PROBE_INTERVAL = 2.0
 """Seconds from the start of one probe to the start of the next."""
-
-STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + MEMBER_TIMEOUT
-"""The maximum seconds after a commit until a client either applies it or detects staleness."""
 
 FAILED_MEMBER_BACKOFF = 30.0
 """Seconds for which a client avoids a member after a failure."""
@@ -133,6 +128,8 @@ class StreamActivity:
     """What has arrived on one stream, which tells a slow link from a failed member."""
 
     _clock: Clock
+    timeout: float
+    """Seconds after which the client fails over if no data is arriving."""
     member: NodeId | None = None
     _feed: ItemReceiver[FeedResponse] | None = None
     message_at: float = -inf
@@ -150,7 +147,7 @@ class StreamActivity:
         """Whether data has just arrived, or the rest of a large message can still be expected."""
         is_expected = self.is_lagging or self.received_at > self.message_at
         return self._clock.now() < self.received_at + (
-            STALL_TIMEOUT if is_expected else MEMBER_TIMEOUT
+            STALL_TIMEOUT if is_expected else self.timeout
         )
 
 
@@ -202,7 +199,7 @@ class ClientGroup:
         self.source: NodeId | None = None
         """The member that this client follows."""
         self._following = trio.CancelScope()
-        self.stream = StreamActivity(self._clock)
+        self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
         self._next_member: NodeId | None = None
@@ -248,7 +245,9 @@ class ClientGroup:
                     # Probe the member first. The stream itself has no timeout, because its first
                     # message can be very large.
                     self._probed_at, self._next_member = self._clock.now(), None
-                    await self._calls.attempt(member, PROBE, b"", self._probed_at + MEMBER_TIMEOUT)
+                    await self._calls.attempt(
+                        member, PROBE, b"", self._probed_at + self.stream.timeout
+                    )
                     await self._follow(member)
                     # `source` stays set during a move, so that commands aren't held up.
                     while self._next_member is not None:
@@ -261,7 +260,7 @@ class ClientGroup:
                 self._chooser.report_failure(member)
                 if self.source is not None:
                     followed_at = self._clock.now()
-                self.source, self.stream = None, StreamActivity(self._clock)
+                self.source, self.stream = None, StreamActivity(self._clock, self.stream.timeout)
                 # A node that is joining the Raft group still needs the leader's ID for session
                 # keep-alives.
                 if not self._is_added:
@@ -309,7 +308,9 @@ class ClientGroup:
         )
 
         token = self._tokens.requested = self._tokens.current
-        self.stream = StreamActivity(self._clock, member, feed, is_lagging=self.stream.is_lagging)
+        self.stream = StreamActivity(
+            self._clock, self.stream.timeout, member, feed, is_lagging=self.stream.is_lagging
+        )
 
         async def call() -> None:
             error: MicroosError | None = None
@@ -370,7 +371,7 @@ class ClientGroup:
         Raises:
             MicroosError: If the member has failed.
         """
-        deadline = self._probed_at + MEMBER_TIMEOUT
+        deadline = self._probed_at + self.stream.timeout
         try:
             reply = await self._calls.attempt(member, PROBE, b"", deadline)
             if await self._wait_applied(decode_index(reply.body), deadline):
@@ -390,7 +391,7 @@ class ClientGroup:
         stream = self.stream
         stream.is_lagging, self.leader = True, None
         lag, setbacks = inf, 0
-        while lag > MEMBER_TIMEOUT:
+        while lag > self.stream.timeout:
             if setbacks == SETBACKS_MAX:
                 raise UnavailableError(f"this node keeps falling behind; {SLOW_LINK}")
             started = self._probed_at = self._clock.now()
@@ -434,7 +435,9 @@ class ClientGroup:
                 case FeedSnapshotChunk():
                     if not chunks:
                         started_at = self._clock.now()
-                    elif self._clock.now() > started_at + MEMBER_TIMEOUT and not self._is_added:
+                    elif (
+                        self._clock.now() > started_at + self.stream.timeout and not self._is_added
+                    ):
                         self.stream.is_lagging, self.leader = True, None  # It is outdated already.
                     chunks.append(message.data)
                     size += len(message.data)
@@ -613,7 +616,7 @@ class ClientGroup:
         if self.source is None:
             raise UnavailableError(self.reason())
         self._in_flight += 1
-        following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
+        following, give_up_at = self._following, self._clock.now() + self.stream.timeout
         try:
             until = min(deadline, give_up_at)
             return (await self._calls.attempt(self.source, endpoint, body, until)).body
@@ -628,7 +631,7 @@ class ClientGroup:
 
     async def _wait_applied(self, index: Index, deadline: float) -> bool:
         """Wait until an entry is visible to local reads. Return False if the deadline expires."""
-        following, give_up_at = self._following, self._clock.now() + MEMBER_TIMEOUT
+        following, give_up_at = self._following, self._clock.now() + self.stream.timeout
         while self.machines.applied < index or self._tokens.loaded != self._tokens.current:
             if self._has_ended:
                 return False

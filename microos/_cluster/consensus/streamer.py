@@ -37,7 +37,6 @@ from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,
     FEED,
-    MEMBER_TIMEOUT,
     PROBE,
     PROBE_AGE,
     VACANCY,
@@ -124,6 +123,7 @@ class StateStreamer:
         self._gateway = parts.gateway
         self._local = local
         self._clock = local.runtime.clock
+        self._failover_timeout = parts.transport.links.timeouts.failover
         self._log = log
         self._members_only = machines.members_only
         self._streams = CancelScopes()
@@ -219,7 +219,7 @@ class StateStreamer:
 
     async def _probe(self, call: IncomingCall) -> bytes:
         # Time out before the client does, so that the client receives a descriptive error.
-        deadline = call.deadline - MEMBER_TIMEOUT / 8
+        deadline = call.deadline - self._failover_timeout / 8
         group = await self._log.wait_member(deadline)
         now = self._clock.now()
         if now >= self._confirmed_at + PROBE_AGE:
@@ -234,15 +234,15 @@ class StateStreamer:
         views = ClientViews(self._registry, self._access) if is_untrusted(call.caller) else None
         if views is not None and follow.needs_all:
             raise UnauthorizedError("only members may receive a full snapshot")
-        group = await self._log.wait_member(self._clock.now() + MEMBER_TIMEOUT)
+        group = await self._log.wait_member(self._clock.now() + self._failover_timeout)
         if follow.needs_all:
             # The joining node's Raft log must include any entries that it previously acknowledged.
-            await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
+            await group.barrier(self._clock.now() + self._failover_timeout)
         is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
         position = follow.index if is_same else Index(0)
         if position > group.machines.applied and group.leads():
             # A follower can apply an entry while the leader is still writing it to disk.
-            await group.barrier(self._clock.now() + MEMBER_TIMEOUT)
+            await group.barrier(self._clock.now() + self._failover_timeout)
         if position > group.machines.applied:
             raise UnavailableError("this member's state is older than the client's")
         results = call.streams.results
@@ -337,9 +337,9 @@ class StateStreamer:
         """Wait until a leader is known. A leaderless member may be partitioned from the cluster.
 
         Raises:
-            UnavailableError: If no leader is known after `MEMBER_TIMEOUT` seconds.
+            UnavailableError: If no leader is known within the failover timeout.
         """
-        with self._clock.timeout_at(self._clock.now() + MEMBER_TIMEOUT):
+        with self._clock.timeout_at(self._clock.now() + self._failover_timeout):
             while group.leader is None:
                 await group.consensus.wait_progress()
         if group.leader is None:

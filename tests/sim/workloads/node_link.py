@@ -21,7 +21,9 @@ from itertools import cycle
 
 import trio
 
-from microos._cluster.consensus.observer import STALE_AFTER
+from microos._base.duration import DerivedTimeouts
+from microos._cluster.consensus.feed import PROBE_AGE
+from microos._cluster.consensus.observer import PROBE_INTERVAL
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.testing._sim.process import SimulatedProcess
@@ -32,6 +34,7 @@ TTL = 3.0
 INTERVAL = 0.4
 """Seconds between two operations of one kind."""
 
+STALE_AFTER = PROBE_AGE + PROBE_INTERVAL + DerivedTimeouts().failover
 INCR_TIMEOUT = 3.0
 COMMIT_TIMEOUT = 6.0
 DRIFT = 1.05
