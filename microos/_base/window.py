@@ -5,7 +5,7 @@ On a slow link, a fixed window that suits a fast one therefore delays everything
 A `TransferWindow` follows the *queueing delay* instead, which is the round-trip time in excess of
 the lowest one seen:
 
-    0 ──── grow with each acknowledgement ──── half the limit ── hold ── limit ──── halve ────▶
+    0 ──── grow with each acknowledgment ───── half the limit ── hold ── limit ──── halve ────▶
 
 Transfers that share a link see the same delay, so the one with the lower limit yields to the other.
 
