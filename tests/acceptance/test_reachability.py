@@ -10,14 +10,16 @@ from msgspec.structs import replace
 import microos
 from microos._admin.doctor import diagnose, take_snapshot
 from microos._admin.network_findings import diagnose_paths
-from microos._base.types import Address
+from microos._base.codec import encode
+from microos._base.types import Address, BootId, Incarnation, NodeId, untrusted_node_id
 from microos._net.handshake import PathProbe
 from microos._net.path_probe import TcpProbe, probe_tcp
 from microos._security.keyring import format_key
 from microos.errors import NoQuorumError
+from microos.gossip.members import GossipMember, MemberState
 from microos.log._recent import recent
 from microos.monitor._dial_back import AddressReachable, AddressUnreachable
-from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport
+from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
 from microos.service import Service
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
@@ -214,3 +216,22 @@ def test_one_cause_gives_one_short_finding_however_large_the_cluster() -> None:
 
     assert "MTU: small datagrams pass" in finding.problem
     assert len(finding.problem) < 700
+
+
+def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> None:
+    def member(node_id: NodeId, name: str, host: str) -> GossipMember:
+        state, address = MemberState.ALIVE, Address(host, 7946)
+        return GossipMember(
+            node_id, BootId(1), name, address, state, Incarnation(1), {}, b"", 0, (), 0.0, 0
+        )
+
+    daemon = member(NodeId("a" * 32), "daemon", "10.0.0.1")
+    client = member(untrusted_node_id("b" * 32, "c" * 16), "client", "10.0.0.2")
+    path = PathResult(daemon.name, daemon.address, TcpProbe("dropped"))
+    invented = replace(path, address=Address("10.0.0.9", 22))
+    report = ReachabilityReport(
+        (replace(path, seen_from="10.0.0.8"), invented), unauthenticated=(("10.0.0.7", "plain"),)
+    )
+
+    reports = read_reports(dict.fromkeys(("daemon", "client"), encode(report)), [daemon, client])
+    assert reports == {"daemon": report, "client": ReachabilityReport((path,))}

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.types import NodeId
 from microos._net.diagnostics import ConnectionStalled
-from microos._net.resumption import ReplayBuffer
+from microos._net.resumption import OFFSET_SIZE, ReplayBuffer
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
 
@@ -128,3 +128,16 @@ def test_an_untrusted_client_that_never_acknowledges_pins_no_more_than_an_outbox
     for _ in range(40):
         replay.record(data)
         assert replay.sent - replay.start <= limits.LINK_OUTBOX_BYTES
+
+
+@pytest.mark.parametrize("read_size", [1, 3, 100])
+def test_bytes_that_arrived_late_on_the_old_stream_are_not_delivered_again(read_size: int) -> None:
+    replay = ReplayBuffer(id=1, received=7, now=0.0, peer_id=NodeId("peer"))
+    stream = (2).to_bytes(OFFSET_SIZE) + b"23456789"
+    replay.is_switching, delivered = True, b""
+    for start in range(0, len(stream), read_size):
+        data = stream[start : start + read_size]
+        data = replay.skip_replayed(data) if replay.is_switching else data
+        replay.received += len(data)
+        delivered += data
+    assert delivered == b"789"
