@@ -182,7 +182,7 @@ class Host:
             f"""
             chain input {{
                 type filter hook input priority 0
-                iif lo accept
+                iifname lo accept
                 ct state established,related accept
                 {f"meta l4proto {{ tcp, udp }} th dport {ports} accept" if ports else ""}
                 meta l4proto {{ tcp, udp }} counter drop
@@ -202,8 +202,8 @@ class Host:
             chain input {{
                 type filter hook input priority 0
                 {mark_new}
-                iif eth0 meta l4proto tcp ct mark != 1 counter drop
-                iif eth0 meta l4proto tcp ct state invalid counter drop
+                iifname eth0 meta l4proto tcp ct mark != 1 counter drop
+                iifname eth0 meta l4proto tcp ct state invalid counter drop
             }}
             """,
         )
