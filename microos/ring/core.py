@@ -81,6 +81,9 @@ from microos.settings import KvSettings
 INTERNAL_TIMEOUT = 5.0
 """The timeout, in seconds, for the core's own background requests."""
 
+HANDOVER_RATE_MIN = 16 * limits.KIB
+"""The slowest transfer, in bytes per second, for which a handover's deadline allows."""
+
 
 # Messages from the driver.
 
@@ -846,7 +849,7 @@ class StoreCore:
     def hand_over(self, slot: int, name: bytes, entry: bytes, transfer: SlotHandover) -> None:
         number = self._next_number()
         self._handovers[number] = transfer
-        deadline = self.now + INTERNAL_TIMEOUT
+        deadline = self.now + INTERNAL_TIMEOUT + len(entry) / HANDOVER_RATE_MIN
         self.start(PutOperation(self, number, slot, name, deadline, entry=entry))
 
     def coordinate(

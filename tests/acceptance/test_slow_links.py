@@ -11,6 +11,7 @@ import pytest
 import microos
 from microos._cluster.diagnostics import HandoverIncomplete, NodeNotReady
 from microos.raft.diagnostics import FollowerTooSlow, SnapshotStarted
+from microos.ring.entry import pack_entry, version_bytes
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS as TOKEN_SETTINGS
 from tests.acceptance.test_admission import form_cluster, is_ready
@@ -265,6 +266,27 @@ def test_a_stopping_node_hands_over_chunks_that_outlast_its_stall_timeout() -> N
 
     settings = SETTINGS.replace(ring={"participate": False}, shutdown={"stall_timeout": 5.0})
     run_cluster(scenario, 2, first=1, seeds=1, settings=settings)
+
+
+@pytest.mark.system
+def test_a_value_that_outlasts_the_internal_timeout_is_handed_over_once() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].kv.bucket("photos", bytes).put("first", b"")
+        await cluster.sleep(3.0)
+        for number in (1, 2, 3):
+            cluster.throttle(number, RATE)
+        sizes, core = count_bytes(cluster, 1), cluster[0].kv._driver.core
+        slot = next(n for n, owners in enumerate(core.ring.all_owners) if core.me not in owners)
+        entry = pack_entry(version_bytes(core.stamp(), 1), expiry=0, flags=0, value=bytes(9 * RATE))
+        assert core.replica.store.apply(slot, b"photos\0late", entry)
+
+        core.anti_entropy._update_foreign(core.now)
+
+        await cluster.wait_until(lambda: not core.anti_entropy.foreign, 30.0)
+        assert len(entry) < sum(sizes) < 1.2 * len(entry)
+
+    run_cluster(scenario, 4, seeds=1, settings=SETTINGS)
 
 
 @pytest.mark.system
