@@ -18,17 +18,18 @@ import msgspec
 import trio
 
 from microos._admin.findings import DoctorFinding, format_names
-from microos._admin.network_findings import diagnose_handshakes, diagnose_paths
+from microos._admin.network_findings import diagnose_handshakes, diagnose_missing_services, diagnose_paths
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId, region_of
+from microos._cluster.membership.health import health_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.log_record import LogRecord
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
-from microos.gossip.members import MemberState, listed_members
+from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._losses import DataLoss
 from microos.log._recent import LogLine
@@ -72,6 +73,9 @@ which each is reported.
 
 PROBE_WAIT_FACTOR = 3
 """How much longer to wait for a node's probe results than for its statistics."""
+
+STARTUP_GRACE = 10.0
+"""Seconds for which a new client may be unready or unresponsive without being reported."""
 
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
@@ -179,7 +183,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
             durable = await node.kv.durable_usage(timeout=timeout)
     nodes = []
     for member in listed_members(node.members()):
-        if member.state is not MemberState.LEFT:
+        if member.state is not MemberState.LEFT and not _is_being_deployed(member, clock):
             usage = usages.get(member.name)
             # The remote node read its clock at some point between `began` and `ended`.
             ahead = (
@@ -225,6 +229,15 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
         reachability,
     )
+
+
+def _is_being_deployed(member: GossipMember, clock: Clock) -> bool:
+    """Return whether a client is starting or stopping, as one always is in a rolling deployment."""
+    health = health_of(member)
+    # `member.since` alone isn't enough, because it is reset whenever a suspicion is refuted.
+    age = max(clock.now() - member.since, clock.wall() - (health.since or inf))
+    is_new = health.phase == "starting" and age < STARTUP_GRACE
+    return member.is_client and (is_new or health.phase == "draining")
 
 
 def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
@@ -475,6 +488,7 @@ def _check_network(snapshot: ClusterSnapshot) -> Iterator[DoctorFinding]:
     reports = snapshot.reachability
     yield from diagnose_paths(reports)
     yield from diagnose_handshakes(reports, {node.name: node.address for node in snapshot.nodes})
+    yield from diagnose_missing_services(reports)
     # `_check_unresponsive` reports the nodes that didn't respond at all.
     if untested := [n.name for n in snapshot.nodes if n.usage and n.name not in reports]:
         yield _warning(

@@ -29,7 +29,11 @@ _CORRECT_MTU = (
 )
 
 CAUSES = {
-    "nat": ("NAT: the advertised address isn't the one that peers see", _CORRECT_ADVERTISE),
+    "nat": (
+        "NAT or a wrong `advertise`: the advertised address isn't the one that peers see",
+        f"{_CORRECT_ADVERTISE}; if both addresses belong to its host, open the port in the "
+        "firewall instead",
+    ),
     "other_node": ("NAT: the advertised address leads to a different process", _CORRECT_ADVERTISE),
     "dropped": ("a firewall that drops packets, or a host that is down", _OPEN_PORT),
     "refused": ("a firewall that rejects connections, or a process that has exited", _OPEN_PORT),
@@ -139,6 +143,22 @@ def _cause(path: PathResult, is_behind_nat: bool) -> str:
             return "nat"
         case outcome:
             return outcome
+
+
+def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iterator[DoctorFinding]:
+    """Yield a finding if calls fail for lack of instances, which may never have been able to join.
+
+    It is only a warning, because an application may treat a service as optional.
+    """
+    if callers := sorted(name for name, report in reports.items() if report.missing):
+        services = sorted({repr(service) for name in callers for service in reports[name].missing})
+        yield DoctorFinding(
+            "warning",
+            f"calls from {format_names(callers)} are failing, because they find no live instance "
+            f"of {format_names(services)}",
+            "start an instance; if one is running, it is cut off from the cluster, so check its "
+            "log, `seeds`, credentials, firewall and MTU",
+        )
 
 
 def diagnose_handshakes(

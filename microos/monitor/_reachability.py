@@ -8,7 +8,7 @@ share one round of probes, and rounds are spaced apart. A node loads this module
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Literal
 
@@ -26,6 +26,7 @@ from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_prob
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._dial_back import DialBack
+from microos.monitor._monitor import services_of
 from microos.router._router import Router
 
 PROBE_TIMEOUT = 2.0
@@ -45,11 +46,16 @@ TARGETS_PER_KIND = 8
 
 TARGETS_MAX = 32
 
+MISSING_WINDOW = 60.0
+"""Seconds for which a call that found no instance is reported, unless one appears."""
+
 ATTEMPTS_MIN = 3
 """The number of failed handshakes after which a host counts as trying persistently."""
 
 _REQUEST, _RESPONSE = ECHO_PREFIX + b"?", ECHO_PREFIX + b"!"
 _NONCE_SIZE = 8
+
+_ServiceName = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 
 UdpOutcome = Literal["ok", "dropped", "mtu", "untested"]
 
@@ -74,6 +80,8 @@ class ReachabilityReport(msgspec.Struct, frozen=True, array_like=True):
     paths: Annotated[tuple[PathResult, ...], msgspec.Meta(max_length=TARGETS_MAX)] = ()
     unauthenticated: tuple[tuple[str, str], ...] = ()
     """The hosts whose handshakes with this node keep failing, each with a `ForeignTraffic.what`."""
+    missing: Annotated[tuple[_ServiceName, ...], msgspec.Meta(max_length=TARGETS_PER_KIND)] = ()
+    """The services that this node is trying to call, but for which it knows no instance."""
 
 
 _decode_report: Decoder[ReachabilityReport] = Decoder(ReachabilityReport)
@@ -92,8 +100,14 @@ def read_reports(
             if name in untrusted:
                 paths = (path for path in report.paths if (path.name, path.address) in known)
                 own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
-                reports[name] = ReachabilityReport(own)
+                reports[name] = ReachabilityReport(own, missing=report.missing)
     return reports
+
+
+def _lost_host(service: str, members: Iterable[GossipMember]) -> list[GossipMember]:
+    """Return the node that was the last to run a service, unless it shut down gracefully."""
+    hosts = sorted((m for m in members if service in services_of(m)), key=lambda m: m.since)
+    return [member for member in hosts[-1:] if member.state is MemberState.DEAD]
 
 
 class ReachabilityProber:
@@ -141,19 +155,20 @@ class ReachabilityProber:
         self._next_round = start + ROUND_SPACING
         await self._clock.sleep_until(start)
         results: list[PathResult] = []
+        missing = self._router._missing_services(start - MISSING_WINDOW)[:TARGETS_PER_KIND]
 
         async def probe(node_id: NodeId, path: PathResult) -> None:
             results.append(await self._probe(node_id, path))
 
         async with trio.open_nursery() as nursery:
-            for node_id, path in [*self._targets(unheard).items()][:TARGETS_MAX]:
+            for node_id, path in [*self._targets(unheard, missing).items()][:TARGETS_MAX]:
                 nursery.start_soon(probe, node_id, path)
-        self._report = ReachabilityReport(tuple(results), self._unauthenticated())
+        self._report = ReachabilityReport(tuple(results), self._unauthenticated(), tuple(missing))
         assert self._round is not None
         self._round.set()
         self._round = None
 
-    def _targets(self, unheard: tuple[str, ...]) -> dict[NodeId, PathResult]:
+    def _targets(self, unheard: tuple[str, ...], missing: list[str]) -> dict[NodeId, PathResult]:
         """Return a blank result for each node that is worth probing, the most suspicious first."""
         kernel = self._kernel
         known = {member.node_id: member for member in kernel.members.all()}
@@ -191,7 +206,10 @@ class ReachabilityProber:
             for node_id, each in failures.items()
             if node_id not in left and each.hello.name not in names
         ]
-        targets: list[Hello | GossipMember] = [*absent[:TARGETS_PER_KIND], *chosen]
+        # An instance that is cut off entirely is declared dead, and disappears from the router.
+        lost = [member for service in missing for member in _lost_host(service, known.values())]
+        called |= {member.node_id for member in lost}
+        targets: list[Hello | GossipMember] = [*absent[:TARGETS_PER_KIND], *lost, *chosen]
         return {
             node.node_id: PathResult(
                 node.name,

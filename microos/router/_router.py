@@ -272,6 +272,15 @@ class Router(Handle):
             ),
         )
 
+    def _missing_services(self, since: float) -> list[str]:
+        """Return the services without instances that this node has tried to call since then."""
+        views = sorted(self._services.items())
+        return [
+            name[: limits.SERVICE_NAME_LENGTH]  # Callers may use names that no service can have.
+            for name, view in views
+            if view.missed_at > since and not view.instances
+        ]
+
     def _split(self, splits: Mapping[str, Mapping[str, float]]) -> None:
         """Replace all traffic splits.
 

@@ -101,6 +101,8 @@ class ServiceView:
         """The endpoints that have been called, keyed by name."""
         self.was_known = False
         """Whether we have ever seen an instance of the service."""
+        self.missed_at = float("-inf")
+        """When a call last failed because the service had no instances."""
         self.services: Collection[str] = ()
         """The names of all services that this node has seen."""
         self.reason = ""
@@ -362,6 +364,7 @@ class EndpointView:
         """
         candidates = self.candidates
         if not candidates:
+            self.view.missed_at = now
             raise self._no_instance_error()
         if only is not None:
             candidates = self._selected_or_fallback(only, now, tried, declined)

@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 import microos
-from microos._admin.doctor import diagnose, take_snapshot
+from microos._admin.doctor import STARTUP_GRACE, diagnose, take_snapshot
 from microos._admin.network_findings import diagnose_paths
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, untrusted_node_id
 from microos._net.handshake import PathProbe
 from microos._net.path_probe import TcpProbe, probe_tcp
 from microos._security.keyring import format_key
-from microos.errors import NoQuorumError
+from microos.errors import NoMemberError, NoQuorumError
 from microos.gossip.members import GossipMember, MemberState
 from microos.log._recent import recent
 from microos.monitor._dial_back import AddressReachable, AddressUnreachable
@@ -71,7 +71,7 @@ async def network_problems(cluster: Cluster, number: int = 0) -> list[str]:
     started = cluster.now
     snapshot = await take_snapshot(cluster[number], cluster[number]._kernel.runtime.clock, 1.0)
     assert cluster.now - started < 4.5
-    words = ("likely cause", "not tested", "not responding")
+    words = ("likely cause", "not tested", "not responding", "no live instance")
     return [each.problem for each in diagnose(snapshot) if any(w in each.problem for w in words)]
 
 
@@ -124,6 +124,61 @@ def test_doctor_names_the_pair_the_port_and_the_cause(settings: Settings) -> Non
         assert reported(cluster) == []
 
     run(scenario, settings)
+
+
+@pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
+def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def problems_after_a_failed_call() -> list[str]:
+            with pytest.raises(NoMemberError):
+                await cluster[CALLER].call(PRICE)
+            return await network_problems(cluster)
+
+        await start_members(cluster)
+        await start_client(cluster, CALLER)
+        caller = cluster[CALLER].name
+        await cluster.wait_until(lambda: caller in [m.name for m in cluster[0].members()], 5.0)
+        [missing] = await problems_after_a_failed_call()
+        assert all(part in missing for part in (caller, "no live instance of 'shop'"))
+
+        await start_client(cluster, INSTANCE)
+        await cluster.wait_until(lambda: bool(cluster[CALLER].discovery.instances("shop")), 5.0)
+        assert await network_problems(cluster) == []
+
+        cluster.partition([INSTANCE], [0, 1, 2, CALLER])
+        await cluster.wait_until(lambda: not cluster[CALLER].discovery.instances("shop"), 30.0)
+        path, symptom = await problems_after_a_failed_call()
+        assert path.startswith(f"{caller} cannot reach {cluster[INSTANCE].name} at")
+        assert symptom == missing
+
+    run(scenario, settings)
+
+
+def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def is_reported() -> bool:
+            snapshot = await take_snapshot(cluster[0], cluster[0]._kernel.runtime.clock, 1.0)
+            return any(each.problem.startswith(name) for each in diagnose(snapshot))
+
+        await start_members(cluster)
+        ring = replace(cluster.settings.ring, participate=False)
+        cluster.start(CALLER, client=True, ring=ring)
+        await cluster.wait_until(lambda: cluster.machines[CALLER].node is not None, 5.0)
+        name, kernel = cluster[CALLER].name, cluster[CALLER]._kernel
+        kernel.readiness.disk_problem = "it is stuck"
+        kernel.members.health.enter = lambda phase: None  # type: ignore[method-assign]
+        await cluster.sleep(1.0)
+        assert not await is_reported()
+
+        await cluster.sleep(STARTUP_GRACE + 5.0)  # The simulated clocks are skewed.
+        assert await is_reported()
+
+        del kernel.members.health.enter
+        kernel.members.health.enter("draining")
+        await cluster.sleep(1.0)
+        assert not await is_reported()
+
+    run(scenario)
 
 
 def test_a_process_with_a_wrong_secret_is_reported_while_it_keeps_trying() -> None:
