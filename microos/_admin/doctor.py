@@ -18,7 +18,11 @@ import msgspec
 import trio
 
 from microos._admin.findings import DoctorFinding, format_names
-from microos._admin.network_findings import diagnose_handshakes, diagnose_missing_services, diagnose_paths
+from microos._admin.network_findings import (
+    diagnose_handshakes,
+    diagnose_missing_services,
+    diagnose_paths,
+)
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId, region_of
@@ -151,7 +155,7 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         timeout: Seconds after which a node is considered unresponsive. Probing the network takes
             up to `PROBE_WAIT_FACTOR` times as long again.
     """
-    started_at = clock.wall()
+    started_at, settled = clock.wall(), _settled_nodes(node, clock)
     statistics = await node.monitor.statistics(timeout=timeout)
     usages, ended = {usage.node: usage for usage in statistics.nodes}, clock.wall()
     reachability: dict[str, ReachabilityReport] = {}
@@ -181,9 +185,16 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
     if node.statistics().leader:
         with suppress(MicroosError):  # Quorum loss is reported by other checks.
             durable = await node.kv.durable_usage(timeout=timeout)
+    since = started_at - RECENT_WINDOW
+    lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
+    changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
+    starts = Counter(change.service for change in changes if change.kind == "created")
+    await probed.wait()
+    # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
+    settled &= _settled_nodes(node, clock)
     nodes = []
     for member in listed_members(node.members()):
-        if member.state is not MemberState.LEFT and not _is_being_deployed(member, clock):
+        if member.node_id in settled:
             usage = usages.get(member.name)
             # The remote node read its clock at some point between `began` and `ended`.
             ahead = (
@@ -203,16 +214,11 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
                     not member.is_leaf,
                 )
             )
-    since = started_at - RECENT_WINDOW
-    lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
-    changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX, offset=0)
-    starts = Counter(change.service for change in changes if change.kind == "created")
     # After disaster recovery, the lost replica owners are missing from the member list, so only
     # their node IDs are known.
     unknown = owners - {member.node_id for member in node.members()}
     lost = RingAdvert(participate=True, durable=True)
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unknown)]
-    await probed.wait()
     return ClusterSnapshot(
         node.statistics(),
         tuple(nodes),
@@ -229,6 +235,12 @@ async def take_snapshot(node: Node, clock: Clock, timeout: float) -> ClusterSnap
         loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
         reachability,
     )
+
+
+def _settled_nodes(node: Node, clock: Clock) -> set[NodeId]:
+    """Return the IDs of the nodes that have neither left nor are being deployed."""
+    present = (member for member in node.members() if member.state is not MemberState.LEFT)
+    return {member.node_id for member in present if not _is_being_deployed(member, clock)}
 
 
 def _is_being_deployed(member: GossipMember, clock: Clock) -> bool:

@@ -6,6 +6,9 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
+from microos._cluster.membership.health import health_of
+from microos.errors import RemoteProtocolError
+from microos.gossip.members import GossipMember
 
 _Text = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
 _Pattern = Annotated[str, msgspec.Meta(max_length=limits.TOPIC_LENGTH)]
@@ -57,3 +60,15 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]
 decode_record: Decoder[tuple[ServiceRecord, ...]] = Decoder(Record)
+
+
+def services_of(member: GossipMember) -> dict[str, str]:
+    """Return a member's services and their health, as of its latest announcement."""
+    try:
+        records = decode_record(member.record) if member.record else ()
+    except RemoteProtocolError:
+        return {}
+    health = health_of(member)
+    return {
+        each.name: health.for_service(each.name) for each in records if not is_internal(each.name)
+    }

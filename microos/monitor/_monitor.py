@@ -29,8 +29,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
-from microos.discovery._record import decode_record, is_internal
-from microos.errors import RemoteProtocolError
+from microos.discovery._record import is_internal, services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 from microos.router._router import Router
@@ -544,18 +543,6 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
         health.since if is_alive and health.since else started + member.since,
         services_of(member),
     )
-
-
-def services_of(member: GossipMember) -> dict[str, str]:
-    """Return a member's services and their health, as of its latest announcement."""
-    try:
-        records = decode_record(member.record) if member.record else ()
-    except RemoteProtocolError:
-        return {}
-    health = health_of(member)
-    return {
-        each.name: health.for_service(each.name) for each in records if not is_internal(each.name)
-    }
 
 
 def _usage(node: str, families: dict[str, MetricFamily]) -> ResourceUsage:

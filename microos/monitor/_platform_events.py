@@ -38,10 +38,10 @@ from microos._cluster.diagnostics import NodeReady
 from microos._cluster.kernel import Kernel
 from microos._telemetry.span_recorder import INTERNAL
 from microos.config._messages import DocumentChanged
+from microos.discovery._record import services_of
 from microos.errors import MicroosError
 from microos.event._events import Events
 from microos.gossip.members import GossipMember, MemberState
-from microos.monitor._monitor import services_of
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.diagnostics import RingEpochProposed
 from microos.router._breaker import CircuitStateChanged

@@ -23,10 +23,10 @@ from microos._cluster.membership.driver import ECHO_PREFIX
 from microos._cluster.membership.health import health_of
 from microos._net.handshake import HandshakeConnection, Hello, PathProbe
 from microos._net.path_probe import LARGE_FRAME, TcpProbe, probe_tcp, serve_probe
+from microos.discovery._record import services_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._dial_back import DialBack
-from microos.monitor._monitor import services_of
 from microos.router._router import Router
 
 PROBE_TIMEOUT = 2.0
@@ -90,15 +90,27 @@ _decode_report: Decoder[ReachabilityReport] = Decoder(ReachabilityReport)
 def read_reports(
     encoded: Mapping[str, bytes], members: Sequence[GossipMember]
 ) -> dict[str, ReachabilityReport]:
-    """Decode reports, and limit those of untrusted clients to their own paths to known nodes."""
+    """Decode reports, and limit those of untrusted clients to their own paths to known nodes.
+
+    Paths to nodes that have begun to shut down are omitted, because a node can exit before the
+    prober learns of it.
+    """
+    by_age = sorted(members, key=lambda m: (m.state <= MemberState.SUSPECT, m.since))
+    departing = {
+        name
+        for name, newest in {member.name: member for member in by_age}.items()
+        if newest.state is MemberState.LEFT or health_of(newest).phase == "draining"
+    }
     known = {(member.name, member.address) for member in members}
     untrusted = {member.name for member in members if is_untrusted(member.node_id)}
     reports = {}
     for name, body in encoded.items():
         with suppress(RemoteProtocolError):  # The node is reported as untested.
-            reports[name] = report = _decode_report(body)
+            report = _decode_report(body)
+            current = tuple(path for path in report.paths if path.name not in departing)
+            reports[name] = msgspec.structs.replace(report, paths=current)
             if name in untrusted:
-                paths = (path for path in report.paths if (path.name, path.address) in known)
+                paths = (path for path in current if (path.name, path.address) in known)
                 own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
                 reports[name] = ReachabilityReport(own, missing=report.missing)
     return reports

@@ -273,13 +273,25 @@ def test_one_cause_gives_one_short_finding_however_large_the_cluster() -> None:
     assert len(finding.problem) < 700
 
 
-def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> None:
-    def member(node_id: NodeId, name: str, host: str) -> GossipMember:
-        state, address = MemberState.ALIVE, Address(host, 7946)
-        return GossipMember(
-            node_id, BootId(1), name, address, state, Incarnation(1), {}, b"", 0, (), 0.0, 0
-        )
+def member(node_id: NodeId, name: str, host: str) -> GossipMember:
+    state, address = MemberState.ALIVE, Address(host, 7946)
+    return GossipMember(
+        node_id, BootId(1), name, address, state, Incarnation(1), {}, b"", 0, (), 0.0, 0
+    )
 
+
+def test_a_node_that_leaves_while_it_is_probed_is_not_reported() -> None:
+    left = replace(member(NodeId("a" * 32), "api", "10.0.0.1"), state=MemberState.LEFT)
+    report = ReachabilityReport((PathResult(left.name, left.address, TcpProbe("reset")),))
+    encoded = {"web": encode(report)}
+    assert read_reports(encoded, [left]) == {"web": ReachabilityReport()}
+
+    for state in (MemberState.ALIVE, MemberState.DEAD):
+        successor = replace(left, node_id=NodeId("b" * 32), state=state, since=1.0)
+        assert read_reports(encoded, [successor, left]) == {"web": report}
+
+
+def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> None:
     daemon = member(NodeId("a" * 32), "daemon", "10.0.0.1")
     client = member(untrusted_node_id("b" * 32, "c" * 16), "client", "10.0.0.2")
     path = PathResult(daemon.name, daemon.address, TcpProbe("dropped"))
