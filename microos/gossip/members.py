@@ -374,7 +374,7 @@ class GossipTable:
         for _, node_id in self.ring:
             yield self.entries[node_id]
 
-    def anchors(self, leaf_id: NodeId) -> list[NodeId]:
+    def anchors(self, leaf_id: NodeId, count: int = ANCHORS) -> list[NodeId]:
         """Return a leaf's anchors: the members that follow it in the ring.
 
         Observers and clients only stand in if no other member is alive, because they come and go.
@@ -385,7 +385,7 @@ class GossipTable:
             self._hubs = stable or list(self.ring)
         hubs = self._hubs
         start = bisect_left(hubs, _ring_position(leaf_id))
-        return [hubs[(start + k) % len(hubs)][1] for k in range(min(ANCHORS, len(hubs)))]
+        return [hubs[(start + k) % len(hubs)][1] for k in range(min(count, len(hubs)))]
 
     def leaves_of(self, node_id: NodeId) -> list[NodeId]:
         """Return the leaves that a member anchors. Cost: O(leaves) after a change, else O(1)."""

@@ -19,7 +19,7 @@ from typing import Protocol
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip import diagnostics, evidence
 from microos.gossip.evidence import FailureEvidence
-from microos.gossip.members import MemberEntry, MemberState
+from microos.gossip.members import ANCHORS, MemberEntry, MemberState
 from microos.gossip.messages import (
     DeadNotice,
     EvidenceKind,
@@ -225,9 +225,14 @@ class Prober:
             )
 
         relays = state.pick(state.settings.indirect_probes, can_relay)
-        if target.is_leaf:
-            anchors = map(state.table.entries.__getitem__, state.table.anchors(target.node_id))
-            relays += (anchor for anchor in anchors if can_relay(anchor) and anchor not in relays)
+        if target.is_leaf or state.me.is_leaf:
+            # A leaf may be cut off from all of its anchors. Both ends therefore also ask the next
+            # members in the ring, to which the leaf's request opens the links that they need.
+            leaf = target if target.is_leaf else state.me
+            nearby = (
+                state.table.entries[n] for n in state.table.anchors(leaf.node_id, 2 * ANCHORS)
+            )
+            relays += (entry for entry in nearby if can_relay(entry) and entry not in relays)
         for relay in relays:
             probe.asked[relay.boot] = None
             state.send(

@@ -25,6 +25,7 @@ other, are indistinguishable from two separate deployments. Any evidence of more
 - Without `bootstrap_expect`, there is no quorum while a name reaches several nodes, while more than
   n seed nodes are alive, or while at most half of the entries reach a node. A name nominates nobody
   while it has a silent address beside a working one of the same family, which may be a second node.
+  A multi-homed node still nominates itself, because none of its own addresses is silent to it.
 - With it, a quorum includes every live seed node that the proposer knows of, and more than half of
   the nodes that its DNS responses list. Any number of nodes is therefore safe if their responses
   are complete, even across a partition, or if any two proposers see a live node in common.
@@ -61,6 +62,8 @@ class SeedCensus:
         self._views: dict[NodeId, SeedView] = {}
         self.view = SeedView(seeds, ())
         """The seed nodes that this node reaches by itself."""
+        self.audience: Sequence[NodeId] = ()
+        """The nodes that need `view`: the acceptors, and those behind a name that is in doubt."""
         self.acceptors = AcceptorSet()
         self.problem = ""
         """Why the seed list can't bootstrap a cluster, or an empty string."""
@@ -71,7 +74,7 @@ class SeedCensus:
             self._views[sender] = view
 
     def update(self, survey: SeedSurvey) -> None:
-        """Recompute `view`, `acceptors` and `problem`."""
+        """Recompute `view`, `audience`, `acceptors` and `problem`."""
         entries, expected, live = self._seeds.entries, self._seeds.expected, survey.live
         doubtful = [] if expected else [entry for entry in entries if _is_doubtful(entry, survey)]
         own = {entry: () if entry in doubtful else _nodes_at(entry, survey) for entry in entries}
@@ -83,9 +86,12 @@ class SeedCensus:
             for position in range(len(entries))
         ]
         nodes = tuple(sorted(set[NodeId]().union(*reached), key=live.__getitem__))
+        self.audience = sorted(set(nodes).union(*(_nodes_at(each, survey) for each in doubtful)))
         if expected:
-            quorum = max(expected, len(nodes), self._listed(survey) // 2 + 1)
+            listed = self._listed(survey)
+            quorum = max(expected, len(nodes), listed // 2 + 1)
             self.acceptors = AcceptorSet(nodes, quorum)
+            self.problem = _surplus(listed) * (expected <= len(nodes) < quorum)
             return
         quorum = majority = len(entries) // 2 + 1
         filled = sum(map(bool, reached))
@@ -144,6 +150,14 @@ def _ambiguity(reached: Mapping[str, Collection[NodeId]], count: int) -> str:
             f"differently; correct the DNS records, {_REMEDY}"
         )
     return ""
+
+
+def _surplus(listed: int) -> str:
+    """Explain why the expected number of nodes isn't enough."""
+    return (
+        f"seeds: DNS lists {listed} nodes, and more than half of them must respond; start the "
+        "others, or remove stale and secondary addresses from DNS"
+    )
 
 
 def _shortfall(doubtful: Sequence[str], *, is_filled: bool) -> str:

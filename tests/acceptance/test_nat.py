@@ -16,12 +16,13 @@ from microos.gossip.diagnostics import (
     UdpBlocked,
     UdpRestored,
 )
-from microos.gossip.members import MemberState
+from microos.gossip.members import MemberState, is_leaf
 from microos.service import Service
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
 from tests.acceptance.test_security import A
+from tests.acceptance.test_streams import Feed, numbers
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
@@ -198,3 +199,100 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
         assert {n.what.node_id for n in suspected if n.node != 5} == {client_id}  # type: ignore[attr-defined]
 
     run_cluster(scenario, 6, seed=3, first=5)
+
+
+def test_a_client_that_reaches_none_of_its_anchors_stays_alive_and_informed() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.deny_inbound(5)
+        await start_client(cluster, 5)
+        await cluster.ready()
+        anchors = cluster[0]._kernel.members.gossip.core.anchors(cluster[5]._kernel.node_id)
+        unreachable = [n for n in range(5) if cluster[n].id in anchors]
+
+        cluster.partition([5], unreachable)
+        await cluster.sleep(20.0)
+
+        assert not noted(cluster, *ACCUSATIONS)
+        await announce_to_all(cluster, unreachable[0], "billing", 10.0)
+
+    run_cluster(scenario, 6, seed=4, first=5)
+
+
+@pytest.mark.parametrize("kind", ["shared secret", "join token"])
+def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> None:
+    feed, handled = Feed(), list[int]()
+    mailer = Service("mailer")
+
+    @mailer.on("order.placed", group="mailer", durable=True)
+    async def confirm(order: int) -> None:
+        handled.append(order)
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster.deny_inbound(4)
+        if kind == "join token":
+            await form_cluster(cluster, 1, 2, 3)
+            await join_client(cluster, 4, "mailer")
+        else:
+            for number in range(4):
+                cluster.start(number)
+            await start_client(cluster, 4)
+        await cluster.ready()
+        client = cluster[4]
+        prices = client.kv.bucket("prices", int, near_cache=True)
+        async with (
+            client.sync.lock("ledger") as lease,
+            client.config.watch("limit") as limits,
+            prices.watch("pen") as changes,
+            client.call(feed.count, 10**9) as lines,
+        ):
+            await anext(limits)
+            await anext(changes)
+            for turn, member in enumerate(cluster.nodes[:4]):
+                await cluster.sleep(20.0)
+                for number in range(4):
+                    cluster.hub.drop_connections("n4", f"n{number}", acknowledged=False)
+                    cluster.hub.drop_connections(f"n{number}", "n4", acknowledged=False)
+                await member.config.set("limit", turn)
+                await member.kv.bucket("prices", int).put("pen", turn)
+                await member.event.topic("order.placed", int).publish(turn)
+                await cluster.sleep(3.0)
+
+                assert await prices.get("pen") == client.config.get("limit") == turn
+                assert (await anext(limits)).value == turn
+                assert (change := await anext(changes))
+                assert change.value == turn
+                assert (await anext(lines)).number == turn
+                assert await client.call(feed.total, 0, numbers(100)) == sum(range(100))
+                assert (await member.metrics.cluster("microos_ready")).value == 5
+                assert [owner.token for owner in member.sync.owners()] == [lease.token]
+
+        with pytest.raises(KeyError), client._kernel.telemetry.recorder.span("span", "job") as span:
+            raise KeyError
+        await cluster.sleep(4.0)
+        assert (await cluster[0].trace.read(span._trace.id.hex())).spans
+        assert handled == [0, 1, 2, 3]
+        assert not noted(cluster, *ACCUSATIONS)
+        assert [is_leaf(m.labels) for m in cluster[0].members() if m.is_client] == [True]
+
+    def services(number: int) -> list[Service]:
+        return {1: [feed.service], 4: [mailer]}.get(number, [])
+
+    settings = SETTINGS if kind == "join token" else Settings.local(secret=A)
+    run_cluster(scenario, 5, seed=5, first=0, settings=settings, services=services)
+
+
+def test_a_leaf_that_starts_to_serve_joins_the_ring() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 3)
+        client_id, gossip = cluster[3]._kernel.node_id, cluster[0]._kernel.members.gossip
+        await cluster.wait_until(lambda: gossip.is_leaf(client_id), 1.0)
+
+        cluster[3].discovery.announce("db.orders", port=5432)
+
+        await cluster.wait_until(lambda: client_id in gossip.core.probed_regularly(), 1.0)
+        await cluster.sleep(10.0)
+        assert not noted(cluster, *ACCUSATIONS, UdpBlocked)
+
+    run_cluster(scenario, 4, first=3)

@@ -90,6 +90,9 @@ class NodesSimulation(Layer):
         self._hub.udp_blocked = {
             (f"n{a}", f"n{b}") for a in range(config.nodes) for b in config.without_udp
         }
+        if config.are_clients_behind_nat:
+            clients = range(config.nodes - config.client_nodes, config.nodes)
+            self._hub.inbound_denied = {f"n{number}": "drop" for number in clients}
         self._holdings: dict[int, HeldLock] = {}
         self._checker = NodesChecker(
             self.sim,
@@ -276,14 +279,16 @@ class NodesSimulation(Layer):
     ) -> tuple[Service, Callable[[Node], Awaitable[None]]]:
         """Return a process's service and its workloads, other than the config and lock workload."""
         store = self.config.store
-        service = service_of(process, machine.number, self.call_checker)
+        service = shop = service_of(process, machine.number, self.call_checker)
+        if machine.name in self._hub.inbound_denied:
+            service = Service("visitor")  # It subscribes to events, but has no endpoints.
         events = self._event_users(machine, process)
         if events is not None:
             events.subscribe(service)
         features = None
         if self.config.has_features:
             features = FeatureUsers(self, process, self._checker.features)
-            features.declare(service)
+            features.declare(shop)
 
         def is_over() -> bool:
             return self.sim.now >= self.network.horizon or machine.end_requested.is_set()

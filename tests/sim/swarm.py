@@ -157,6 +157,9 @@ class Config(msgspec.Struct, kw_only=True):
     without_udp: list[int] = []
     """The nodes that receive no datagrams."""
 
+    are_clients_behind_nat: bool = False
+    """Whether the nodes that run in client mode serve no calls, and nobody can dial them."""
+
     has_one_broken_link: bool = False
     """Whether the only faults are one broken link and clients being stopped or killed."""
 
@@ -256,6 +259,7 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/udp")
     if layer == "node" and chance.random() < 0.1:
         config.without_udp = sorted(chance.sample(range(nodes), chance.choice((1, nodes))))
+    config.are_clients_behind_nat = layer == "node" and client_faults and chance.random() < 0.5
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/operator")
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})

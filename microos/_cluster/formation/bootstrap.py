@@ -110,7 +110,7 @@ class Bootstrapper:
             acceptors = census.acceptors
             if now >= share_at:
                 share_at = now + SURVEY_INTERVAL
-                for node_id in acceptors.nodes:
+                for node_id in census.audience:
                     self._send(node_id, Channel.BOOTSTRAP, encode(census.view))
             self._core.update_reachable(acceptors, self._eligible(acceptors.nodes), now)
             if self._found is not None:

@@ -12,6 +12,7 @@ import trio
 from microos._base.types import Address
 from microos._cluster.diagnostics import ClusterEstablished, NodeNotReady
 from microos._cluster.membership.seeds import SeedsUnresolved
+from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -90,6 +91,23 @@ def test_ambiguous_names_form_no_cluster(hosts: Sequence[str], zone: Zone, probl
     run_cluster(scenario, 3, first=0)
 
 
+def test_multi_homed_names_form_a_cluster_although_one_network_is_private() -> None:
+    def zone(me: int, name: str) -> list[str]:
+        # Only the host itself reaches its second address, like that of a Docker bridge.
+        return [ip(name), f"172.17.{name[1]}.{1 if name == f'n{me}' else 2}"]
+
+    async def scenario(cluster: Cluster) -> None:
+        for number in range(3):
+            cluster.hub.forwards[Address(f"172.17.{number}.1", PORT)] = Address(ip(number), 1)
+            start(cluster, number, NAMES, zone)
+        await cluster.ready()
+
+        assert len(clusters(cluster)) == 1
+
+    settings = Settings.local(raft={"quiet": 5.0})  # Long enough for the dials to time out.
+    run_cluster(scenario, 3, first=0, settings=settings)
+
+
 def test_a_headless_service_with_twice_the_expected_nodes_does_not_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.partition([0, 1], [2, 3])
@@ -98,6 +116,7 @@ def test_a_headless_service_with_twice_the_expected_nodes_does_not_split() -> No
         await cluster.sleep(10.0)
         assert not clusters(cluster)
         assert "waiting for 3 nodes with bootstrap_expect=2" in cluster[0].statistics().reason
+        assert "DNS lists 4 nodes" in cluster[0].statistics().reason
 
         cluster.heal()
         await cluster.ready()
