@@ -16,7 +16,7 @@ from microos.gossip.diagnostics import (
     UdpBlocked,
     UdpRestored,
 )
-from microos.gossip.members import MemberState, is_leaf
+from microos.gossip.members import MemberState
 from microos.service import Service
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
@@ -273,7 +273,7 @@ def test_every_feature_works_behind_a_nat_that_keeps_forgetting(kind: str) -> No
         assert (await cluster[0].trace.read(span._trace.id.hex())).spans
         assert handled == [0, 1, 2, 3]
         assert not noted(cluster, *ACCUSATIONS)
-        assert [is_leaf(m.labels) for m in cluster[0].members() if m.is_client] == [True]
+        assert cluster[0]._kernel.members.gossip.is_leaf(client._kernel.node_id)
 
     def services(number: int) -> list[Service]:
         return {1: [feed.service], 4: [mailer]}.get(number, [])
