@@ -906,6 +906,10 @@ class Settings(Section, frozen=True, kw_only=True):
                 hosts.append(parse_address(seed).host)
         return hosts
 
+    def _join_errors(self, seed: str) -> list[str]:
+        """Return what these settings lack for joining a seed on another machine."""
+        return list(_validate_exposure(self, f"joining the non-loopback seed {seed}", "seeds"))
+
     @property
     def _is_networked(self) -> bool:
         """Whether this node expects to listen on another interface than loopback."""
@@ -1148,6 +1152,8 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
             pass
         elif name in _SECTIONS:
             errors.append(f"{name}{item.where}: expected a section [{name}], got {item.value!r}")
+        elif name in ("host", "port"):
+            errors.append(f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT")
         elif name in _REMOVED:
             errors.append(f"{name}{item.where}: no longer configurable; remove it")
         else:
@@ -1297,7 +1303,10 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
         yield f"bind: {error}"
         return
     if bind.host == settings.bind.strip("[]"):  # The port is missing.
-        yield f"bind: expected HOST:PORT, got {settings.bind!r}"
+        yield (
+            f"bind: expected HOST:PORT, got {settings.bind!r}; use the form :7946, :7950-7959 or "
+            "10.0.0.5:7946"
+        )
         return
     host, port = bind.host, bind.first
     try:
@@ -1321,16 +1330,17 @@ def _validate_bind(settings: Settings) -> Iterator[str]:
     if is_remote_ip(host):
         yield from _validate_exposure(settings, f"listening on the non-loopback address {host}")
     elif not host and (seed := next(filter(is_remote_ip, settings._peer_hosts()), None)):
-        yield from _validate_exposure(settings, f"joining the non-loopback seed {seed}")
+        yield from settings._join_errors(seed)
 
 
-def _validate_exposure(settings: Settings, action: str) -> Iterator[str]:
+def _validate_exposure(settings: Settings, action: str, name: str = "bind") -> Iterator[str]:
     # Other machines could intercept or forge unencrypted traffic, and unrelated nodes that use the
     # default cluster label could join by accident.
     if settings.secret is None and not settings._uses_tokens:
+        alternative = ", or bind to 127.0.0.1" if name == "bind" else ""
         yield (
-            f"bind: {action} requires a cluster secret; generate one with `microos keygen` and set "
-            "MICROOS_SECRET on every node, or bind to 127.0.0.1"
+            f"{name}: {action} requires a cluster secret; generate one with `microos keygen` and "
+            f"set MICROOS_SECRET on every node{alternative}"
         )
     if settings.cluster == _DEFAULT_CLUSTER and settings.join_token is None:
         yield (

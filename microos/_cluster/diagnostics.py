@@ -148,7 +148,8 @@ class TakeoverFailed(msgspec.Struct, frozen=True):
 class AddressGuessed(msgspec.Struct, frozen=True):
     """No seed resolved to a routable address at startup, so this node guessed its own address."""
 
-    _logged_as = ("warning", "address_guessed")
+    # The cause and a wrong guess each have a warning of their own, which names the right setting.
+    _logged_as = ("info", "address_guessed")
 
     host: str
     seeds: str
@@ -156,6 +157,14 @@ class AddressGuessed(msgspec.Struct, frozen=True):
         "no seed resolved to a routable address in time; if other nodes can't reach this host "
         "address, set `bind` to one that they can"
     )
+
+
+class AwaitingPort(msgspec.Struct, frozen=True):
+    """This worker is waiting for another process to release one of the ports in `bind`."""
+
+    _logged_as = ("info", "awaiting_port")
+
+    bind: str
 
 
 class RandomPortChosen(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from microos._base.types import (
     BootId,
     NodeId,
     client_name_suffix,
+    is_remote_ip,
     is_untrusted,
     untrusted_node_id,
 )
@@ -72,6 +73,12 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     def needs_port(self) -> bool:
         """Whether other nodes dial this one, unlike a client that was opened without services."""
         return bool(self.service) or not self.settings.client
+
+    @property
+    def was_on_network(self) -> bool:
+        """Whether this node had peers in its previous run, and none of them was on loopback."""
+        former = self.remembered.members if self.remembered else ()
+        return bool(former) and all(is_remote_ip(member.address.host) for member in former)
 
     @property
     def is_untrusted(self) -> bool:

@@ -5,10 +5,11 @@
     1. a seed that is an IP address
     2. a seed that is a name, if it resolves within `LOOKUP_TIMEOUT`
     3. a peer from the previous run, or a sibling worker
-    4. the rest of the world (the default route), or else the first interface, with a warning
+    4. the rest of the world (the default route), or else the first interface
 
 A node stays on loopback if its seeds are there, or if it has no secret or join token. `bind` then
-takes the first port of the range that is free for both TCP and UDP.
+takes the first port of the range that is free for both TCP and UDP. If there is none, a worker of
+an application server waits for its predecessor to exit.
 """
 
 from __future__ import annotations
@@ -20,8 +21,16 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from microos._base.types import Address, PortRange, is_loopback_host, is_remote_ip, parse_port_range
-from microos._cluster.diagnostics import AddressGuessed, RandomPortChosen
+from microos._base.types import (
+    Address,
+    PortRange,
+    is_ip_address,
+    is_loopback_host,
+    is_remote_ip,
+    parse_address,
+    parse_port_range,
+)
+from microos._cluster.diagnostics import AddressGuessed, AwaitingPort, RandomPortChosen
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network, StreamListener, UdpSocket
 from microos._net.system import SystemNetwork, interface_addresses, source_address
@@ -42,6 +51,15 @@ LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 BIND_ATTEMPTS = 16
 """The number of ephemeral ports to try when looking for one that is free for both TCP and UDP."""
+
+PORT_TIMEOUT = 20.0
+"""Seconds that a worker waits for a port, which is less than gunicorn allows it for starting.
+
+During a reload, the old worker keeps its port until it has finished its requests. Failing instead
+would be fatal, because gunicorn shuts down altogether when a worker fails to boot.
+"""
+
+PORT_POLL_INTERVAL = 0.1
 
 
 async def choose_host(
@@ -133,7 +151,7 @@ async def _find_host(
 
 
 def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
-    """Return a client's settings without the first port, if that is the address of a seed.
+    """Return a client's settings without the first port, if that may be the address of a seed.
 
     A client that shares its settings with a daemon would otherwise take the daemon's port whenever
     the daemon is down.
@@ -143,13 +161,19 @@ def avoid_seed_port(settings: Settings, *, needs_port: bool) -> Settings:
     """
     own, advertise = settings._port_ranges()
     first = str(Address(advertise.host or own.host, advertise.first))
-    if first not in settings._with_token().seeds:
-        return settings
-    if needs_port and own.first == own.last:
+    seeds = settings._with_token().seeds
+    if first not in seeds:
+        # A name may lead to this host now or later, and a range can spare a port.
+        named_ports = {parse_address(seed).port for seed in seeds if not is_ip_address(seed)}
+        if own.first == own.last or advertise.first not in named_ports:
+            return settings
+    elif needs_port and own.first == own.last:
+        name, ports = ("advertise", advertise) if advertise.host else ("bind", own)
         raise SettingsError(
             [
-                f"bind: {first} is the address of a seed, so this client can't serve calls there; "
-                f"set `bind` to another port, or to a range such as {_example_range(own)}"
+                f"{name}: {first} is the address of a seed, so this client can't serve calls "
+                f"there; set `{name}` to another address, or to a range such as "
+                f"{_example_range(ports)}"
             ]
         )
     return settings._without_first_port()
@@ -166,6 +190,22 @@ async def bind(
     Raises:
         UnavailableError: If all ports are in use, or the address doesn't belong to this host.
     """
+    clock, (configured, _) = runtime.clock, settings._port_ranges()
+    bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
+    if bound is None and runtime.is_worker:
+        runtime.observe("node", AwaitingPort(str(configured)))
+        deadline = clock.now() + PORT_TIMEOUT
+        while bound is None and clock.now() < deadline:
+            await clock.sleep_until(clock.now() + PORT_POLL_INTERVAL)
+            bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
+    if bound is None:
+        raise UnavailableError(_describe_exhaustion(configured, settings), reason="bind")
+    return bound
+
+
+async def _bind_free_port(
+    runtime: Runtime, settings: Settings, *, needs_port: bool
+) -> tuple[StreamListener, UdpSocket, Address] | None:
     configured, advertised = settings._port_ranges()
     host = configured.host or LOOPBACK[""]
     ports = list(configured.ports) if configured.first else []
@@ -189,7 +229,7 @@ async def bind(
             runtime.observe("node", RandomPortChosen(bound.port, reason))
         public_port = advertised.first + port - configured.first if port else bound.port
         return listener, udp, Address(advertised.host or bound.host, public_port)
-    raise UnavailableError(_describe_exhaustion(configured, settings), reason="bind")
+    return None
 
 
 async def _listen(network: Network, address: Address) -> tuple[StreamListener, UdpSocket]:

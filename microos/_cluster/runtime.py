@@ -57,6 +57,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """Whether to run an application's data path in the node's own loop, as the simulator does."""
     is_shared: bool = False
     """Whether a sibling worker takes over `disk` after this node exits, even without `data_dir`."""
+    is_worker: bool = False
+    """Whether an application server may have started this process to replace a running one."""
     host_name: str = ""
     """The machine's name, which becomes part of generated node names."""
 
@@ -67,6 +69,7 @@ def system(
     observe: Callable[[str, object], None],
     *,
     is_shared: bool = False,
+    is_worker: bool = False,
 ) -> Runtime:
     """Return a runtime backed by the operating system.
 
@@ -105,5 +108,6 @@ def system(
         counters=counters,
         work=trio.to_thread.run_sync,
         is_shared=is_shared,
+        is_worker=is_worker,
         host_name=os.uname().nodename,
     )

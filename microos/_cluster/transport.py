@@ -243,7 +243,7 @@ class NodeTransport:
             if siblings >= limits.CLIENT_PROCESSES_MAX:
                 return "too_many_processes"
         ours, theirs = self._local.cluster_id, hello.cluster
-        if not ours and self._is_unreachable_from(hello.address):
+        if self._is_unreachable_from(hello.address):
             return "loopback"
         if not ours or not theirs or theirs == ours:
             return ""
@@ -260,7 +260,10 @@ class NodeTransport:
     def _is_unreachable_from(self, peer: Address) -> bool:
         """Return whether joining `peer` would announce a loopback address to other machines."""
         local = self._local
-        return local.needs_port and is_loopback_host(local.address.host) and is_remote_ip(peer.host)
+        if not (local.needs_port and is_loopback_host(local.address.host)):
+            return False
+        # A cluster that lives on loopback may still admit processes with a network address.
+        return is_remote_ip(peer.host) and (local.was_on_network or not local.cluster_id)
 
     def _frame(self, channel: Channel, node_id: NodeId, boot: BootId, body: bytes) -> None:
         """Pass a frame to the receiver of its channel.

@@ -116,7 +116,8 @@ def open(
         NoMemberError: If the node is a client without seeds and no member responds. A client with
             seeds starts anyway and keeps trying.
         SettingsError: If any settings are invalid. No socket has been opened.
-        UnavailableError: If every port in `bind` is in use.
+        UnavailableError: If every port in `bind` is in use. A worker of an application server first
+            waits up to 20 seconds for a port, because the worker that it replaces may still run.
         ShutdownError: On exit, if the node stopped before it had handed over its data. This error
             replaces a cancellation, Ctrl-C or `sys.exit(0)`, and is attached as a note to any other
             exception.
@@ -234,7 +235,13 @@ async def _open_system(  # det: closed by its own `async with`
             stack.callback(keep_in_use, disk)
         clock, sharing = SystemClock(), None
         is_shared = siblings is not None and disk is not None
-        runtime = system(clock, disk or MemoryDisk().attach(), observe, is_shared=is_shared)
+        runtime = system(
+            clock,
+            disk or MemoryDisk().attach(),
+            observe,
+            is_shared=is_shared,
+            is_worker=may_share and _is_worker_with_fixed_ports(settings),
+        )
         known_peers = partial(_known_peers, runtime.disk, siblings)
         settings = await choose_host(settings, known_peers, runtime.observe)
         if settings.client:
@@ -309,6 +316,14 @@ async def _open_system(  # det: closed by its own `async with`
                     exporter.stop()
                 if sharing is not None:
                     await sharing.prepare_stop(node._kernel)
+
+
+def _is_worker_with_fixed_ports(settings: Settings) -> bool:
+    if not settings._port_ranges()[0].first:
+        return False  # Most clients never need to import the module below.
+    from microos._cluster.workers.siblings import parent_server
+
+    return parent_server() is not None
 
 
 async def _enter_directory(

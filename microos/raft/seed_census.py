@@ -103,7 +103,7 @@ class SeedCensus:
             quorum = max(quorum, len(nodes) + 1)
         self.acceptors = AcceptorSet(nodes, quorum)
         if len(nodes) < quorum and not self.problem:
-            self.problem = _shortfall(doubtful, is_filled=filled == len(entries))
+            self.problem = _shortfall(doubtful, is_filled=0 < filled == len(entries))
 
     def _has_literals(self, live: Mapping[NodeId, Address]) -> bool:
         """Return whether some entries are IP addresses, and live nodes advertise all of them."""

@@ -134,6 +134,44 @@ def test_node_on_loopback_does_not_join_a_cluster_on_the_network() -> None:
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
+@pytest.mark.parametrize("seeds", [(), ("n0:7946",)])
+def test_member_that_restarts_on_loopback_does_not_rejoin(seeds: tuple[str, ...]) -> None:
+    async def resolve(name: str) -> list[str]:
+        return ["10.0.0.1"]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(10)
+        await cluster.stop(2)
+        cluster.hub.resolvers["n2"] = resolve
+        cluster.start(2, advertise="127.0.0.1", seeds=seeds)
+        await cluster.sleep(10)
+
+        assert not any("127.0.0.1" in str(member.address) for member in cluster[0].members())
+        assert "advertises a loopback address" in cluster[2].statistics().reason
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize(
+    ("changes", "remedy"),
+    [({"secret": None}, "set MICROOS_SECRET"), ({**SECURE, "cluster": "local"}, "set `cluster`")],
+)
+def test_node_says_what_keeps_it_on_loopback(changes: dict[str, Any], remedy: str) -> None:
+    async def resolve(name: str) -> list[str]:
+        return ["10.0.0.2"]
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster.hub.resolvers["n0"] = resolve
+        cluster.start(0, advertise="127.0.0.1", seeds=("n1:7946",), **changes)
+        await cluster.sleep(10)
+
+        assert remedy in cluster[0].statistics().reason
+        assert "same node" not in cluster[0].statistics().reason
+
+    run_cluster(scenario, 2, first=0)
+
+
 def test_source_address_consults_the_routing_table() -> None:
     assert source_address("127.0.0.1") == "127.0.0.1"
 
@@ -182,6 +220,38 @@ def test_processes_share_a_port_range_until_it_is_exhausted() -> None:
         assert len(second.name.encode()) <= NAME_LENGTH
 
     run_cluster(scenario, 1, first=0)
+
+
+def test_worker_waits_for_the_port_of_its_predecessor() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        machine = cluster.machines[0]
+        runtime = machine.runtime(machine.begin(cluster.hub), lambda source, event: None)
+        worker, settings = replace(runtime, is_worker=True), Settings(bind=f"{machine.ip}:7950")
+        listener, udp, address = await port.bind(worker, settings, needs_port=True)
+
+        async def exit_slowly() -> None:
+            await cluster.sleep(port.PORT_TIMEOUT / 2)
+            listener.close()
+            udp.close()
+
+        cluster.start_soon(exit_slowly)
+        with pytest.raises(UnavailableError, match="the port is in use"):
+            await port.bind(runtime, settings, needs_port=True)
+        assert (await port.bind(worker, settings, needs_port=True))[2] == address
+        with pytest.raises(UnavailableError, match="the port is in use"):
+            await port.bind(worker, settings, needs_port=True)
+
+    run_cluster(scenario, 1, first=0)
+
+
+@pytest.mark.parametrize(
+    ("bind", "expected"),
+    [(":7946-7949", ":7947-7949"), (":7950-7959", ":7950-7959"), (":7946", ":7946")],
+)
+def test_client_skips_the_port_of_a_named_seed_if_it_has_others(bind: str, expected: str) -> None:
+    settings = Settings(bind=bind, seeds=("db1:7946",))
+
+    assert port.avoid_seed_port(settings, needs_port=True).bind == expected
 
 
 def test_client_leaves_the_port_of_a_seed_alone() -> None:

@@ -17,7 +17,7 @@ from math import inf
 import msgspec
 import trio
 
-from microos._base.types import Address, is_ip_address, is_loopback, parse_address
+from microos._base.types import Address, is_ip_address, is_loopback, is_remote_ip, parse_address
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos.gossip.members import MemberState
@@ -124,6 +124,9 @@ class SeedResolver:
             if any(each not in missing or missing[each].outcome == "ok" for each in addresses)
             for address in addresses
         }
+        failed = [each for each in missing if each not in spare and not missing[each].is_rejection]
+        if is_loopback(str(me)) and (causes := self._loopback_problems(me, failed)):
+            return found + causes
         # Combine seeds that failed for the same reason into one message, and list rejections first.
         alike: dict[str, list[str]] = {}
         for address, attempt in sorted(missing.items(), key=lambda each: not each[1].is_rejection):
@@ -131,6 +134,19 @@ class SeedResolver:
             if problem and (attempt.is_rejection or address not in spare):
                 alike.setdefault(problem, []).append(str(address))
         return found + [f"{', '.join(seeds)}: {problem}" for problem, seeds in alike.items()]
+
+    def _loopback_problems(self, me: Address, failed: Sequence[Address]) -> list[str]:
+        """Explain why a node on loopback can't join its cluster, if that is on the network.
+
+        Validation can't detect this, because it reads neither DNS nor the data directory.
+        """
+        if self._local.was_on_network and self._local.needs_port:
+            return [
+                f"bind: this node advertises a loopback address ({me}), but its former peers are "
+                "on the network; set `bind` and `advertise` to an address that they can reach"
+            ]
+        remote = [address.host for address in failed if is_remote_ip(address.host)]
+        return self._settings._join_errors(min(remote)) if remote else []
 
     def bootstrap_problems(self, me: Address) -> list[str]:
         """Return the reasons why these seeds can't bootstrap a cluster."""
