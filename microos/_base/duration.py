@@ -30,7 +30,7 @@ class DerivedTimeouts(Struct, frozen=True):
     """The largest relative difference in clock rate under which leases are safe."""
 
     @property
-    def distance(self) -> float:
+    def latency_factor(self) -> float:
         """The factor by which dials and handshakes may take longer than on a local network."""
         return max(1.0, self.election / 2)
 

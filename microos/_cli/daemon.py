@@ -138,7 +138,8 @@ def parser() -> argparse.ArgumentParser:
     add(
         "--advertise",
         metavar="HOST[:PORT]",
-        help="IP address and port that other nodes use to reach this node (default: --bind)",
+        help="IP address and port that other nodes use to reach this node "
+        "(default: --bind, or the address that routes to the seeds if that is a wildcard)",
     )
     add(
         "--data-dir",

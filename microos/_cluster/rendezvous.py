@@ -176,7 +176,7 @@ class Rendezvous:
         self._random = local.runtime.random("tunnels")
         self._tasks = tasks
         self._links = links
-        self._timeout = DIAL_TIMEOUT * links.timeouts.distance
+        self._timeout = DIAL_TIMEOUT * links.timeouts.latency_factor
         self._tunnels: dict[tuple[NodeId, NodeId, int], Tunnel] = {}
         """The open tunnels by relay, peer and number. They count toward `limits.LINKS_MAX`."""
         self._asked: dict[NodeId, set[NodeId]] = {}

@@ -303,7 +303,7 @@ class DataConnections:
         if address is None or not self._has_room(node_id):
             return None
         use = UseData(endpoint, links.random.getrandbits(62))
-        deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.distance
+        deadline = self._clock.now() + DIAL_TIMEOUT * links.timeouts.latency_factor
         # If a problem affects the link too, it is reported there.
         with suppress(*CONNECTION_ERRORS), self._clock.timeout_at(deadline), ExitStack() as cleanup:
             connection, hello = await dial_beside_link(links, node_id, address, cleanup)

@@ -147,7 +147,7 @@ class LinkManager:
         self._leaving = False
         self.counters: Counter[str] = Counter()
         self.reports = RejectionReporter(self.clock, self.counters, self.on_diagnostic)
-        self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.distance)
+        self.watchdogs = Watchdogs(self, DIAL_TIMEOUT * self.timeouts.latency_factor)
         self.data = DataConnections(self.watchdogs)
 
     # Public operations.
@@ -388,7 +388,7 @@ class LinkManager:
         flags, link, rejected = 0, None, False
         reply, wait = b"", CLOSE_WAIT
         source = connection.stream.peer
-        timeout = HANDSHAKE_TIMEOUT * self.timeouts.distance
+        timeout = HANDSHAKE_TIMEOUT * self.timeouts.latency_factor
         with self.clock.timeout_at(self.clock.now() + timeout) as scope:
             head = await connection.first_bytes()
             if not head:

@@ -36,6 +36,7 @@ from typing import Protocol
 import trio
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock, next_second
 from microos._base.duration import DerivedTimeouts
@@ -397,9 +398,9 @@ class ConnectionWatchdog:
             return
         if not is_reachable:
             connection.avoid()
-        self._attempts, self._attempted_at = min(self._attempts + 1, 10), self._clock.now()
-        backoff = self._links.timeouts.urgent_probe * 2**self._attempts
-        self._schedule_dial(self._attempted_at + min(backoff, PROBE_WAIT))
+        self._attempts, self._attempted_at = self._attempts + 1, self._clock.now()
+        backoff = Backoff(self._links.timeouts.urgent_probe, PROBE_WAIT)
+        self._schedule_dial(self._attempted_at + backoff.delay(self._attempts))
 
     async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
         """Ask the peer whether to continue on a new connection, and act on its verdict."""

@@ -338,6 +338,7 @@ class StoreDriver(StoreCoordinator):
         response = core.serve(request, sender, self._scheduler.now(), self._handle)
         if response is None:
             self._later[self._handle] = later
+            self._alarm.moved()  # A poll sets a timer without having any effects.
         if core.has_effects:
             self._pump(core)
         return response

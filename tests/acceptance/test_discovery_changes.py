@@ -316,7 +316,7 @@ def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
         version.
         """
         membership, links = node._kernel.members.gossip, node._kernel.transport.links
-        send, hello = membership._send, links.me
+        send, hello = membership.send_datagram, links.me
 
         def send_more(payload: bytes, to: Address, *, is_contact: bool = False) -> None:
             if not is_contact:
@@ -324,7 +324,7 @@ def test_a_node_of_a_newer_version_works_with_older_ones() -> None:
                 payload = encode([[99, "new kind"], *([*message, "new"] for message in messages)])
             send(payload, to, is_contact=is_contact)
 
-        membership._send = send_more  # type: ignore[method-assign]
+        membership.send_datagram = send_more  # type: ignore[method-assign]
         links.me = lambda: msgspec.structs.replace(hello(), version=2)
 
     async def scenario(cluster: Cluster) -> None:

@@ -196,7 +196,8 @@ def test_a_stale_replica_is_fixed_by_read_repair_and_by_anti_entropy() -> None:
         key, other, unread = names = owned[:3]
         for name in names:
             await bucket(cluster, writer).put(name, 1)
-        cluster.partition([stale], [n for n in range(5) if n != stale])
+        for other_node in range(1, 5):  # A silent link would deliver the writes when it resumes.
+            cluster.break_link(stale, other_node, "reset")
         await cluster.sleep(0.01)
         for name in names:
             await bucket(cluster, writer).put(name, 2)

@@ -38,7 +38,8 @@ def test_a_node_that_only_the_leader_cannot_reach_soon_works_again() -> None:
         other = (leader + 1) % 3
         cluster.partition([leader], [other])
 
-        await cluster.wait_until(lambda: cluster.leader() != leader, 20.0)
+        third = cluster[3 - leader - other]
+        await cluster.wait_until(lambda: third.statistics().role == "leader", 20.0)
         await cluster[other].config.set("shop.closed", True)
         await cluster.sleep(cluster.settings.raft.dead_after)
         assert cluster.leader() not in (leader, other)

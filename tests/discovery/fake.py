@@ -65,7 +65,7 @@ class Members:
     def all(self) -> list[GossipMember]:
         return [*self._members.values()]
 
-    def announce(self, record: bytes) -> None:
+    def announce(self, record: bytes, *, is_serving: bool) -> None:
         self.set_record("a", record)
 
     def set_record(self, node: str, record: bytes, state: MemberState = MemberState.ALIVE) -> None:

@@ -53,6 +53,17 @@ async def warm_up(cluster: Cluster, near: Near, key: str) -> Any:
     return value
 
 
+def test_leases_are_renewed_on_time_by_idle_owners() -> None:
+    async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
+        await warm_up(cluster, near, "a")
+        (record,) = near._cache._records.values()
+        for _ in range(100):
+            await cluster.sleep(STALENESS / 10)
+            assert min(lease.until for lease in record.leases) > near._cache.timer() + STALENESS / 3
+
+    run(scenario)
+
+
 def test_hits_continue_without_an_owner_and_end_with_a_partition() -> None:
     async def scenario(cluster: Cluster, near: Near, other: Bucket[Any]) -> None:
         await other.put("a", 1)

@@ -193,7 +193,7 @@ class UntrustedClient:
         machines = self._keys.members.values()
         registered = (m.address for m in machines if not (m.is_client or m.revoked))
         addresses = sorted({*self._seeds.addresses(), *members, *registered})
-        timeout = TIMEOUT * self._transport.links.timeouts.distance
+        timeout = TIMEOUT * self._transport.links.timeouts.latency_factor
         found: list[NodeId] = []
         problems: list[tuple[bool, str]] = []
 
