@@ -739,7 +739,9 @@ def test_no_member_can_impersonate_another() -> None:
         leave = encode(RingAdvert(participate=False, departure="leave"))
         state = UserState(honest.local.boot, STATE_RING, 99, leave, signed.signature)
         to = parse_address(cluster[1].address)
-        attacker.members.gossip._send(pack([encode(alive), encode(signed), encode(state)]), to)
+        attacker.members.gossip.send_datagram(
+            pack([encode(alive), encode(signed), encode(state)]), to
+        )
         await cluster.sleep(1.0)
         assert counters["admission.forged"] == 3
         assert {m.address.port for m in cluster[1].members()} == {PORT}
