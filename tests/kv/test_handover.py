@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos._cluster.diagnostics import HandoverIncomplete, InMemoryDataDropped, NodeDraining
-from microos.errors import LimitError, NoQuorumError
+from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -197,7 +197,8 @@ def test_a_store_at_its_memory_limit_survives_a_rolling_restart() -> None:
         values = await fill(cluster, 1)
 
         async def put_until_full(number: int) -> None:
-            with pytest.raises(LimitError):
+            # The outcome is uncertain if one replica had room for the write and the others didn't.
+            with pytest.raises((LimitError, UncertainError), match="memory"):
                 for key in (f"{number}/{count}" for count in range(100)):
                     await cluster[number].kv.bucket("things", bytes).put(key, VALUE)
                     values[key] = VALUE

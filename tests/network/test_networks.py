@@ -94,7 +94,7 @@ def test_a_cluster_forms_from_dual_stack_names(lan: Lan, topology: Topology) -> 
     cluster.check_health()
 
     # A common mistake is to open a port for IPv4 only.
-    with lan.bridge.dropping("iifname web meta protocol ip6 tcp dport 7946"):
+    with lan.bridge.dropping(f"iifname web meta protocol ip6 tcp dport {PORTS}"):
         cluster.check_unreachable(cluster.server_on(cluster.api), "firewall")
         assert lan.dropped()
 

@@ -20,7 +20,13 @@ from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
 from microos.gossip.members import GossipTable, LocalMember, MemberEntry, MemberState
-from microos.gossip.messages import DialCompleted, GossipSender, LinkMessage, decode_datagram
+from microos.gossip.messages import (
+    DialCompleted,
+    GossipSender,
+    LinkMessage,
+    LinkPacket,
+    decode_datagram,
+)
 from microos.gossip.reconnect import full_sync_stretch
 from microos.settings import GossipSettings
 
@@ -141,6 +147,9 @@ class Nodes:
                 self._wakes[number] = float("inf")
             elif isinstance(message, bytes):
                 core.receive_batch(_decode(message), sender, self.now)
+            elif isinstance(message, LinkPacket):  # Its messages are still encoded.
+                packet = LinkPacket(list(_decode(bytes(message.messages))))  # type: ignore[arg-type]
+                core.receive(packet, sender, self.now)
             else:
                 source = None if isinstance(message, DialCompleted) else sender
                 core.receive(message, source, self.now)  # type: ignore[arg-type]
