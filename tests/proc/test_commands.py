@@ -432,8 +432,8 @@ def test_shell_completion_offers_names_from_the_cluster(
     assert completed("kv sc") == ["scan"]
 
 
-def test_microos_alone_shows_the_cluster_or_how_to_start_one(processes: Processes) -> None:
-    (single_node,) = processes.form(1)  # Other tests cause findings on the shared node.
+def test_microos_alone_shows_the_cluster_or_how_to_start_one(nodes: Processes) -> None:
+    (single_node,) = nodes.form(1)  # Other tests cause findings on the shared node.
     unused = f"127.0.0.1:{free_port()}"
 
     shown = terminal.microos(MICROOS_NODE=single_node.address, MICROOS_CLUSTER=CLUSTER)
