@@ -434,6 +434,7 @@ def test_shell_completion_offers_names_from_the_cluster(
 
 def test_microos_alone_shows_the_cluster_or_how_to_start_one(nodes: Processes) -> None:
     (single_node,) = nodes.form(1)  # Other tests cause findings on the shared node.
+    eventually(lambda: not single_node.ask("ring")["under_replicated"], "it joins the ring")
     unused = f"127.0.0.1:{free_port()}"
 
     shown = terminal.microos(MICROOS_NODE=single_node.address, MICROOS_CLUSTER=CLUSTER)
