@@ -87,7 +87,7 @@ EXEMPT = {
         "_operations operations _run_typing_imports",
         "declarations, which are the same for all nodes of a process",
     ),
-    "_admin/doctor.py": ("_format_utc", "formats a given time"),
+    "monitor/_cluster_rules.py": ("_format_utc", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/client.py": ("*", "the client side of the control connection"),

@@ -290,7 +290,7 @@ def test_import_microos_loads_few_modules() -> None:
 
 RARE = {
     *(
-        "microos._admin.doctor",
+        "microos.monitor._engine",
         "microos._admin.operations",
         "microos._admin.server",
         "microos._admin.registry",

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from microos.event._log import EventLog
     from microos.event._transient import MessageBus
     from microos.kv._kv import Kv
+    from microos.monitor._engine import HealthEngine
     from microos.sync._lock import Sync
 
 R = TypeVar("R")
@@ -147,6 +148,12 @@ def _load_db(node: Node) -> Callable[[], Databases]:
     )
 
 
+def _load_health(node: Node) -> Callable[[], HealthEngine]:
+    from microos.monitor._engine import HealthEngine
+
+    return lambda: HealthEngine(node)
+
+
 class Node(Handle):
     """This process's membership in a cluster, and the entry point to every feature.
 
@@ -191,6 +198,7 @@ class Node(Handle):
     monitor: Monitor
     """Health checks for services and nodes."""
     _messages = deferred(_load_messages)
+    _health = deferred(_load_health)
 
     def __init__(
         self,
@@ -281,7 +289,12 @@ class Node(Handle):
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
         self.history = History(kernel, self.statistics)
         self.monitor = Monitor(
-            kernel, kernel.name, self.discovery, self.router, host.checks(services)
+            kernel,
+            kernel.name,
+            self.discovery,
+            self.router,
+            host.checks(services),
+            lambda: self._health,
         )
         host.serve(self._services)
         self._subscribers = {

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from microos._cluster.membership.health import Health
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
+    from microos.monitor._findings import Finding, FindingLink
     from microos.monitor._monitor import (
         ClusterChecks,
         ClusterDenials,
@@ -26,6 +27,8 @@ __all__ = [
     "ClusterDenials",
     "ClusterUsage",
     "Denial",
+    "Finding",
+    "FindingLink",
     "HandlerUsage",
     "Health",
     "Monitor",

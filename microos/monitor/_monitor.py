@@ -7,7 +7,7 @@ statistics aren't replicated, so reading them requires querying every node.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -18,7 +18,7 @@ import trio
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
-from microos._cluster.calls.broadcast import ClusterQuery
+from microos._cluster.calls.broadcast import ClusterQuery, ask_member
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import HEALTH, Health, health_of
@@ -35,6 +35,7 @@ from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
 from microos.router._router import Router
 
 if TYPE_CHECKING:
+    from microos.monitor._findings import Finding, FindingSource
     from microos.monitor._reachability import ReachabilityProber, ReachabilityReport
 
 CHECKS = "microos.checks"
@@ -53,6 +54,9 @@ The request lists the nodes that the caller can't reach, such as clients behind 
 has a link to one of them adds that node's report to its own.
 """
 
+FINDINGS = "microos.findings"
+"""The gateway endpoint on which a member evaluates the health rules for an untrusted client."""
+
 FORWARD_MARGIN = 0.25
 """Seconds before its own deadline at which a member stops waiting for those nodes."""
 
@@ -67,6 +71,7 @@ GRACE_PERIODS = 10
 """Extra probe periods to wait before reporting a broken link, to tolerate packet loss."""
 
 
+_decode_flag: Decoder[bool] = Decoder(bool)
 _decode_names: Decoder[list[str]] = Decoder(list[str])
 
 
@@ -281,8 +286,10 @@ class Monitor(Handle):
         discovery: Discovery,
         router: Router,
         checks: Sequence[BoundCheck],
+        engine: Callable[[], FindingSource],
     ) -> None:
         self._kernel = kernel
+        self._engine = engine
         self._name = name
         self._discovery = discovery
         self._router = router
@@ -320,6 +327,8 @@ class Monitor(Handle):
             attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
             redact=lambda body: encode(()),
         )
+        if not kernel.settings.client:
+            kernel.gateway.serve(FINDINGS, self._relay_findings)
         kernel.transport.links.on_probe = lambda connection: self._prober.serve_probe(connection)
         kernel.members.gossip.on_echo = lambda *echo: self._prober.receive_echo(*echo)
         self._has_peer = False
@@ -354,6 +363,38 @@ class Monitor(Handle):
         started = clock.wall() - clock.now()
         found = [_node_health(m, started) for m in listed_members(self._kernel.members.all())]
         return tuple(sorted(found, key=lambda node: (node.name, node.node)))
+
+    async def findings(self, *, probe: bool = False, timeout: float = 1.0) -> list[Finding]:
+        """Return the cluster's current problems, most urgent first.
+
+        These are the findings that `microos doctor`, the web console and the metric
+        `microos_health_findings` report. Calls that arrive within a second share one evaluation,
+        so polling is cheap. The method works without a quorum, and reports whatever it couldn't
+        determine as a finding.
+
+        Args:
+            probe: If true, evaluate the rules afresh and test the network paths first, as `doctor`
+                does, which can take up to three times `timeout` longer. By default, the results of
+                a recent test are used.
+            timeout: Seconds after which a node is reported as unresponsive. Defaults to 1.
+
+        Raises:
+            UnauthorizedError: If the caller lacks the scope `microos:node:read`.
+            UnavailableError: If this node is an untrusted client and can't reach any member.
+        """
+        self._reachability_query.authorize()
+        if not self._kernel.local.is_untrusted:
+            return await self._engine().findings(timeout, probe=probe)
+        from microos.monitor._findings import Finding
+
+        # An untrusted client holds only part of the cluster's state.
+        response = await ask_member(self._kernel, FINDINGS, encode(probe), 4 * timeout)
+        decode: Decoder[list[Finding]] = Decoder(list[Finding])
+        return decode(response)
+
+    async def _relay_findings(self, call: IncomingCall) -> bytes:
+        # The result is shared with other callers, so the client doesn't get to choose the timeout.
+        return encode(await self.findings(probe=_decode_flag(call.body)))
 
     async def checks(self, *, service: str = "", timeout: float = 1.0) -> ClusterChecks:
         """Return the latest health check results from all nodes.

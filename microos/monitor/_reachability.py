@@ -1,6 +1,6 @@
-"""Measures which nodes this one can reach, for `microos doctor` (`_admin/network_findings.py`).
+"""Measures which nodes this one can reach, for the health engine (`_network_rules.py`).
 
-    doctor ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
+    engine ─▶ every node ─┬─▶ TCP probes (`_net/path_probe.py`) ─▶ ReachabilityReport
                           └─▶ small and large UDP echoes ────────┘
 
 A node chooses its own targets, so a request can't direct probes at an address. Concurrent requests

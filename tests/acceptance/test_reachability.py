@@ -8,8 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 import microos
-from microos._admin.doctor import STARTUP_GRACE, diagnose, take_snapshot
-from microos._admin.network_findings import diagnose_paths
 from microos._base.codec import encode
 from microos._base.types import Address, BootId, Incarnation, NodeId, untrusted_node_id
 from microos._net.handshake import PathProbe
@@ -19,7 +17,9 @@ from microos.errors import NoMemberError, NoQuorumError
 from microos.gossip.members import GossipMember, MemberState
 from microos.log._recent import recent
 from microos.monitor._dial_back import AddressReachable, AddressUnreachable
+from microos.monitor._network_rules import diagnose_paths
 from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
+from microos.monitor._snapshot import STARTUP_GRACE
 from microos.service import Service
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
@@ -69,10 +69,10 @@ async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
 async def network_problems(cluster: Cluster, number: int = 0) -> list[str]:
     """Return the findings about the network, which must arrive within the default timeout."""
     started = cluster.now
-    snapshot = await take_snapshot(cluster[number], cluster[number]._kernel.runtime.clock, 1.0)
+    findings = await cluster[number].monitor.findings(probe=True)
     assert cluster.now - started < 4.5
     words = ("likely cause", "not tested", "not responding", "no live instance")
-    return [each.problem for each in diagnose(snapshot) if any(w in each.problem for w in words)]
+    return [each.problem for each in findings if any(w in each.problem for w in words)]
 
 
 def reported(cluster: Cluster) -> list[tuple[int, Any]]:
@@ -157,8 +157,8 @@ def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -
 def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def is_reported() -> bool:
-            snapshot = await take_snapshot(cluster[0], cluster[0]._kernel.runtime.clock, 1.0)
-            return any(each.problem.startswith(name) for each in diagnose(snapshot))
+            findings = await cluster[0].monitor.findings(probe=True)
+            return any(each.problem.startswith(name) for each in findings)
 
         await start_members(cluster)
         ring = replace(cluster.settings.ring, participate=False)

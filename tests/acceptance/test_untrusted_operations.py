@@ -10,7 +10,6 @@ import pytest
 import trio
 
 import microos
-from microos._admin.doctor import diagnose, take_snapshot
 from microos._admin.operations.node_statistics import list_nodes
 from microos._admin.registry import AdminCaller
 from microos._cluster.consensus.streamer import BATCH_INTERVAL
@@ -56,8 +55,8 @@ async def enforce(cluster: Cluster) -> AuthSettings:
 async def problems(cluster: Cluster) -> str:
     """Return what `microos doctor` reports to a caller without a token."""
     with on_behalf_of(Actor(None, kind="exempt")):
-        snapshot = await take_snapshot(cluster[0], cluster[0]._kernel.runtime.clock, 1.0)
-    return "\n".join(finding.problem for finding in diagnose(snapshot))
+        findings = await cluster[0].monitor.findings(probe=True)
+    return "\n".join(finding.problem for finding in findings)
 
 
 def test_neither_a_starting_client_nor_a_listing_causes_denials_and_doctor_sees_lag() -> None:

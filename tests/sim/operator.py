@@ -16,7 +16,6 @@ from typing import Protocol
 
 import trio
 
-from microos._admin.doctor import diagnose, take_snapshot
 from microos._node.node import Node
 from microos._storage.memory import MemoryDisk
 from microos.errors import MicroosError
@@ -99,8 +98,8 @@ class Operator:
             return False
         node = (staying[0] if touched.has_left else touched).node
         assert node is not None
-        seen = await take_snapshot(node, node._kernel.runtime.clock, 1.0)
-        return all(finding.level != "critical" for finding in diagnose(seen))
+        findings = await node.monitor.findings(probe=True)
+        return all(finding.level != "critical" for finding in findings)
 
     def _step(self, machine: Member) -> None:
         number = machine.number

@@ -16,8 +16,8 @@ from microos._security.access import ADMIN_READ
 from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
-    from microos._admin.findings import DoctorFinding
     from microos._node.node import Node
+    from microos.monitor._findings import Finding
     from microos.router._statistics import EndpointStatistics
 
 DOCTOR_WAIT = 1.0
@@ -143,7 +143,7 @@ def _show_findings(findings: Any, _: Arguments) -> Output:
 @operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)
 async def doctor(
     node: Node, *, level: Literal["warning", "critical"] = "warning", caller: AdminCaller
-) -> list[DoctorFinding]:
+) -> list[Finding]:
     """Diagnose problems in the cluster and suggest remedies.
 
     The command checks every node and lists the most urgent problems first. A problem is `critical`
@@ -161,10 +161,8 @@ async def doctor(
         microos doctor
         microos doctor --level critical --json
     """
-    from microos._admin.doctor import diagnose, take_snapshot
-
-    snapshot = await take_snapshot(node, caller.clock, min(caller.timeout / 4.5, DOCTOR_WAIT))
-    return [each for each in diagnose(snapshot) if level in ("warning", each.level)]
+    found = await node.monitor.findings(probe=True, timeout=min(caller.timeout / 4.5, DOCTOR_WAIT))
+    return [each for each in found if level in ("warning", each.level)]
 
 
 # The returned token grants cluster-wide read access, so `microos:node:read` isn't sufficient.

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct, field
 
-from microos._admin.alerts import Alert, alerts_of
 from microos._admin.cluster_view import (
     ClusterView,
+    HealthLevel,
     Period,
     health_of,
     milliseconds,
@@ -27,6 +27,7 @@ from microos._security.access import current_identity
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.monitor._findings import Finding
 
 EVENT_MESSAGES = {
     "breaker.opened": (
@@ -136,6 +137,42 @@ class EventNotice(Struct):
     href: str
 
 
+class AlertLink(Struct):
+    label: str
+    href: str
+
+
+class Alert(Struct):
+    """A finding of the health engine, as the console shows it."""
+
+    id: str
+    check: str
+    subject: str
+    level: HealthLevel
+    title: str
+    text: str
+    since: int
+    """The Unix time at which the problem started, in milliseconds."""
+    links: list[AlertLink]
+    history: list[float] = []
+    """The error rate over the period, if the alert is about failing calls."""
+
+
+def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
+    is_about_calls = finding.check == "error_rate"
+    return Alert(
+        f"{finding.check} {finding.subject}",
+        finding.check,
+        finding.subject,
+        "error" if finding.level == "critical" else "warn",
+        finding.problem,
+        finding.advice,
+        milliseconds(finding.since),
+        [AlertLink(link.label, link.href) for link in finding.links],
+        cluster.traffic.of_service(finding.subject).error_rates() if is_about_calls else [],
+    )
+
+
 class ClusterOverview(Struct):
     health: Literal["ok", "warn", "error", "empty"]
     alerts: list[Alert]
@@ -156,7 +193,8 @@ class ClusterOverview(Struct):
 async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> ClusterOverview:
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
-    status, calls, alerts = cluster.statistics, cluster.traffic.kinds["rpc"], alerts_of(cluster)
+    status, calls = cluster.statistics, cluster.traffic.kinds["rpc"]
+    alerts = [alert_of(finding, cluster) for finding in await node.monitor.findings()]
     histories = calls.rates(), calls.error_rates(), calls.quantiles(0.99)
     voters_up = sum(cluster.states.get(name) == "alive" for name in status.voters)
     return ClusterOverview(

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from microos._admin.alerts import Alert, alerts_of
 from microos._admin.cluster_view import (
     CallEdge,
     CallRates,
@@ -18,7 +17,7 @@ from microos._admin.cluster_view import (
     rates_of,
     repeat_points,
 )
-from microos._admin.operations.dashboard import ChartAnnotation, annotations_of
+from microos._admin.operations.dashboard import Alert, ChartAnnotation, alert_of, annotations_of
 from microos._admin.output import project
 from microos._admin.registry import AdminCaller, view
 from microos.errors import RejectedError
@@ -160,7 +159,8 @@ async def describe(
                 *rates_of(calls), calls.rates(), calls.error_rates(), function, *schemas
             )
         )
-    subjects = {f"calls {name}", f"service {name}", *(each.node for each in instances)}
+    subjects = {("service", name), *(("node", each.node) for each in instances)}
+    findings = await node.monitor.findings()
     return project(
         ServiceDetail,
         _traffic_of(cluster, name),
@@ -172,7 +172,9 @@ async def describe(
             f"p{p}": repeat_points(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)
         },
         annotations=annotations_of(cluster),
-        alerts=[alert for alert in alerts_of(cluster) if alert.id in subjects],
+        alerts=[
+            alert_of(each, cluster) for each in findings if (each.kind, each.subject) in subjects
+        ],
     )
 
 

@@ -1,4 +1,4 @@
-"""`microos doctor` finds each problem of a cluster, and none in a healthy one."""
+"""The health engine finds each problem of a cluster, and none in a healthy one."""
 
 from __future__ import annotations
 
@@ -12,20 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from microos._admin.doctor import (
-    ClusterSnapshot,
-    NodeSnapshot,
-    diagnose,
-    reported_lines,
-    take_snapshot,
-)
-from microos._admin.findings import DoctorFinding
 from microos._cluster.membership.ring_membership import RingAdvert
 from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
+from microos.monitor import Finding
+from microos.monitor._engine import diagnose
 from microos.monitor._monitor import ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
+from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot, reported_lines
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
@@ -50,6 +45,7 @@ HEALTHY = ClusterSnapshot(
     services=(ServiceHealth("shop", "passing", 3, 0, 0),),
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
     reachability=dict.fromkeys("abcd", ReachabilityReport()),
+    probed=frozenset("abcd"),
 )
 
 Problem = Callable[[ClusterSnapshot], ClusterSnapshot]
@@ -127,7 +123,7 @@ def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -
     assert all(any(line.startswith(damage) for line in found) for damage in damages)
 
 
-def only_finding(*changes: Problem) -> DoctorFinding:
+def only_finding(*changes: Problem) -> Finding:
     seen = HEALTHY
     for change in changes:
         seen = change(seen)
@@ -241,9 +237,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         async def problems() -> list[str]:
-            asked = cluster[leader]
-            seen = await take_snapshot(asked, asked._kernel.runtime.clock, 1.0)
-            return [found.problem for found in diagnose(seen)]
+            return [found.problem for found in await cluster[leader].monitor.findings(probe=True)]
 
         await cluster.ready()
         for number, node in enumerate(cluster.nodes):
@@ -292,9 +286,9 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 def test_doctor_reports_a_loss_of_application_data_in_memory(
     size: int, ending: str, data: str, is_lost: bool
 ) -> None:
-    async def losses(cluster: Cluster) -> list[DoctorFinding]:
-        seen = await take_snapshot(cluster[size - 1], cluster[size - 1]._kernel.runtime.clock, 1.0)
-        return [finding for finding in diagnose(seen) if "data was lost" in finding.problem]
+    async def losses(cluster: Cluster) -> list[Finding]:
+        found = await cluster[size - 1].monitor.findings(probe=True)
+        return [finding for finding in found if finding.check == "data_loss"]
 
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)

@@ -1,8 +1,6 @@
-"""Turns the nodes' probe results (`monitor/_reachability.py`) into findings, for `microos doctor`.
+"""The health rules for the network, which explain the nodes' probe results (`_reachability.py`).
 
-    reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
-
-Everything here is a pure function of the reports.
+reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
 """
 
 from __future__ import annotations
@@ -10,10 +8,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from microos._admin.findings import LISTED_NAMES_MAX, DoctorFinding, Level, format_names
 from microos._base.types import Address
 from microos.monitor._dial_back import is_translated
+from microos.monitor._findings import LISTED_NAMES_MAX, Finding, Level, format_names
 from microos.monitor._reachability import PathResult, ReachabilityReport
+from microos.monitor._snapshot import ClusterSnapshot
 
 _OPEN_PORT = (
     "allow TCP and UDP to that port between these hosts; if the node is in a container or behind "
@@ -71,7 +70,26 @@ _HANDSHAKE_FAILURES = {
 }
 
 
-def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[DoctorFinding]:
+def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    reports = snapshot.reachability
+    yield from diagnose_paths(reports)
+    yield from diagnose_handshakes(reports, {node.name: node.address for node in snapshot.nodes})
+    yield from diagnose_missing_services(reports)
+    # The nodes that didn't respond at all are reported as unresponsive.
+    silent = snapshot.probed - reports.keys()
+    if untested := [node.name for node in snapshot.nodes if node.usage and node.name in silent]:
+        yield Finding(
+            "network_untested",
+            "warning",
+            "cluster",
+            "",
+            f"the network paths from {format_names(untested)} were not tested, because no probe "
+            "results arrived in time",
+            "run `microos doctor` again, with a `--timeout` of at least 5 s",
+        )
+
+
+def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Finding]:
     """Yield one finding for each cause of failed probes.
 
     Args:
@@ -90,7 +108,7 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Doctor
             if path.seen_from:
                 sources[path.name][prober] = path.seen_from
 
-    pairs: dict[str, list[tuple[bool, str]]] = defaultdict(list)
+    pairs: dict[str, list[tuple[bool, str, str]]] = defaultdict(list)
     for (target, address), paths in sorted(by_target.items()):
         seen_as = _translated_sources(address, paths, sources[target])
         causes = {
@@ -109,15 +127,16 @@ def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Doctor
                 f"{format_names(probers)} cannot reach {target} at {address} "
                 f"({protocol} port {address.port}{seen})"
             )
-            pairs[cause].append((is_broken and protocol == "TCP" and cause != "slow", pair))
+            pairs[cause].append((is_broken and protocol == "TCP" and cause != "slow", target, pair))
 
     for cause, (description, remedy) in CAUSES.items():
         if found := sorted(pairs[cause], key=lambda pair: not pair[0]):
-            listed = "; ".join(pair for _, pair in found[:LISTED_NAMES_MAX])
+            listed = "; ".join(pair for *_, pair in found[:LISTED_NAMES_MAX])
             if len(found) > LISTED_NAMES_MAX:
                 listed += f"; the same goes for {len(found) - LISTED_NAMES_MAX} more of the nodes"
             level: Level = "critical" if found[0][0] else "warning"
-            yield DoctorFinding(level, f"{listed}; the likely cause is {description}", remedy)
+            problem = f"{listed}; the likely cause is {description}"
+            yield Finding("network_path", level, "node", found[0][1], problem, remedy)
 
 
 def _translated_sources(
@@ -145,15 +164,18 @@ def _cause(path: PathResult, is_behind_nat: bool) -> str:
             return outcome
 
 
-def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iterator[DoctorFinding]:
+def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iterator[Finding]:
     """Yield a finding if calls fail for lack of instances, which may never have been able to join.
 
     It is only a warning, because an application may treat a service as optional.
     """
     if callers := sorted(name for name, report in reports.items() if report.missing):
         services = sorted({repr(service) for name in callers for service in reports[name].missing})
-        yield DoctorFinding(
+        yield Finding(
+            "no_instance",
             "warning",
+            "cluster",
+            "",
             f"calls from {format_names(callers)} are failing, because they find no live instance "
             f"of {format_names(services)}",
             "start an instance; if one is running, it is cut off from the cluster, so check its "
@@ -163,7 +185,7 @@ def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iter
 
 def diagnose_handshakes(
     reports: Mapping[str, ReachabilityReport], addresses: Mapping[str, str]
-) -> Iterator[DoctorFinding]:
+) -> Iterator[Finding]:
     """Yield findings about processes that keep failing to authenticate, and so aren't members.
 
     Args:
@@ -177,8 +199,11 @@ def diagnose_handshakes(
             if failure == what
         ]
         if pairs:
-            yield DoctorFinding(
+            yield Finding(
+                "rejected_join",
                 "warning",
+                "cluster",
+                "",
                 f"a process on {format_names(sorted({host for host, _ in pairs}))} keeps failing "
                 f"to authenticate with {format_names(dict.fromkeys(node for _, node in pairs))}; "
                 f"the likely cause is {cause}",

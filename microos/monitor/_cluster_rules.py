@@ -1,0 +1,385 @@
+"""The health rules for the cluster itself: its quorum, its nodes and its storage."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from microos._base import limits
+from microos._base.types import region_of
+from microos._telemetry.log_record import LogRecord
+from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
+from microos.monitor._findings import Finding, format_names
+from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
+from microos.raft.sessions import CLUSTER_VERSION
+from microos.ring.ring import SLOTS
+
+OPEN_FILES_THRESHOLD = 0.8
+"""The fraction of its file descriptor limit that a node may use without a warning."""
+
+MEMORY_THRESHOLD = 0.9
+"""The fraction of its memory limit or quota that the KV store may use without a warning."""
+
+CLOCK_SKEW_MAX = 0.5
+"""The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
+
+
+def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    own = snapshot.own
+    alive = {node.name: node for node in snapshot.nodes if node.state != "dead"}
+    down = [name for name in own.voters if name not in alive]
+    voters = [alive[name] for name in own.voters if name in alive]
+    remedies = [f"start {format_names(down)}"] if down else []
+    remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
+    advice = " and ".join(remedies) or "start the voters that are down"
+    if not own.leader:
+        yield Finding(
+            "no_leader",
+            "critical",
+            "cluster",
+            "",
+            f"{own.name} has no leader, so config changes, locks and events are unavailable: "
+            f"{own.reason}",
+            f"{advice}; if a majority of the voters is permanently lost, run `microos-node "
+            "recover --data-dir DIR` on a surviving node"
+            if any(node.advert.has_log for node in alive.values())
+            else (
+                f"{advice}; if every replica of the Raft log is permanently lost, run `microos "
+                "backup --stale FILE` before you stop any other node, because the config now "
+                "exists only on the running nodes"
+            ),
+        )
+    elif len(own.voters) > 2 and not own.voters_may_fail:
+        yield Finding(
+            "quorum_at_risk",
+            "critical",
+            "cluster",
+            "",
+            f"one more failure among the voters {format_names(own.voters)} would make config "
+            "changes, locks and events unavailable"
+            + (f", because {format_names(down)} cannot be reached" if down else ""),
+            f"{advice}, and don't stop any other voter",
+        )
+
+
+def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the dead nodes that haven't been replaced yet."""
+    group = {*snapshot.own.voters, *snapshot.own.learners}
+    has_observers = any(
+        not node.advert.has_log and node.state == "alive" for node in snapshot.nodes
+    )
+    for node in snapshot.nodes:
+        if node.state == "dead" and node.owns_keys:
+            yield Finding(
+                "node_down",
+                "critical",
+                "node",
+                node.name,
+                f"{node.name} is dead but still owns replicas",
+                "restart it or, if it is permanently lost, run "
+                f"`microos ring force-remove {node.name}`",
+            )
+        elif node.state == "dead" and node.name in group:
+            yield Finding(
+                "node_down",
+                "critical",
+                "node",
+                node.name,
+                f"{node.name} is dead but is still a member of the Raft group",
+                "restart it, or wait for an observer to replace it (`raft.dead_after`)"
+                if has_observers
+                else f"restart it, or start a new node to replace it: {snapshot.join_command}",
+            )
+
+
+def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    if snapshot.is_paused:
+        yield Finding(
+            "replacement_paused",
+            "critical",
+            "cluster",
+            "",
+            "automatic replacement is paused, because too many replica owners failed at the same "
+            "time",
+            "restart the dead nodes, or run `microos ring force-remove NAME` for each permanently "
+            "lost node",
+        )
+    elif snapshot.under_replicated:
+        yield Finding(
+            "under_replicated",
+            "critical",
+            "cluster",
+            "",
+            f"{snapshot.under_replicated} of {SLOTS} slots in the KV store may be under-replicated",
+            "don't stop any other node until `microos ring show` reports 0 `under_replicated`",
+        )
+
+
+def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    if snapshot.memory > MEMORY_THRESHOLD:
+        yield Finding(
+            "store_memory",
+            "warning",
+            "node",
+            snapshot.own.name,
+            f"the KV store is nearly full: {snapshot.own.name} is at {snapshot.memory:.0%} of its "
+            "memory limit",
+            "delete keys, raise `kv.memory` on all nodes, or start more nodes",
+        )
+
+
+def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    used, quota = snapshot.durable.size, snapshot.durable.quota
+    if used > MEMORY_THRESHOLD * quota > 0:
+        yield Finding(
+            "durable_quota",
+            "warning",
+            "cluster",
+            "",
+            f"the durable buckets use {used / quota:.0%} of their quota of "
+            f"{quota / limits.MIB:.3g} MiB",
+            "delete keys, or raise `kv.durable_quota` on the voters",
+        )
+
+
+def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    if snapshot.loss is not None:
+        yield Finding(
+            "data_loss",
+            "warning",
+            "cluster",
+            "",
+            f"in-memory data was lost, detected at {_format_utc(snapshot.loss.time)}: all "
+            f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped",
+            "rewrite the missing keys; to prevent this, store important data in a bucket with "
+            "`durable=True`, and restart nodes one at a time, waiting until each is ready",
+        )
+
+
+def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for node in snapshot.nodes:
+        # Only the probe, which members relay, reaches every client that is behind NAT.
+        is_silent = node.name in snapshot.probed and node.name not in snapshot.reachability
+        if node.state != "dead" and node.usage is None and (node.is_dialable or is_silent):
+            yield Finding(
+                "node_unresponsive",
+                "critical",
+                "node",
+                node.name,
+                f"{node.name} is not responding",
+                f"{snapshot.inspection(node)}; if it is stuck, restart the node",
+            )
+        # Without a Raft leader, every node fails its readiness check, and `_check_leader` already
+        # reports the root cause.
+        elif node.usage and node.usage.reason and node.advert.writable and snapshot.own.leader:
+            yield Finding(
+                "node_not_ready",
+                "critical",
+                "node",
+                node.name,
+                f"{node.name} is not ready: {node.usage.reason}",
+                snapshot.inspection(node),
+            )
+
+
+def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for node in snapshot.nodes:
+        free, needed = _disk_usage(node)
+        if node.state != "dead" and not node.advert.writable:
+            detail = f": {node.usage.reason}" if node.usage and node.usage.reason else ""
+            yield Finding(
+                "disk_failed",
+                "critical",
+                "node",
+                node.name,
+                f"{node.name} cannot write to its disk{detail}",
+                _disk_remedy(node),
+            )
+        elif free < 2 * needed:
+            yield Finding(
+                "disk_full",
+                "critical" if free < needed else "warning",
+                "node",
+                node.name,
+                f"the disk on {node.name} is nearly full: {free / limits.MIB:.0f} MiB free",
+                f"{_disk_remedy(node)}, or retain fewer events: `microos event retention --size "
+                "500MB`",
+            )
+
+
+def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
+    """Return the free space on a node's disk and the required reserve, both in bytes."""
+    if node.usage is None:
+        return 0.0, 0.0
+    return node.usage.disk_free, min(DISK_RESERVE, node.usage.disk_size * DISK_RESERVE_FRACTION)
+
+
+def _disk_remedy(node: NodeSnapshot) -> str:
+    free, needed = _disk_usage(node)
+    if node.advert.writable or free <= needed:
+        return f"free disk space on {node.name}"
+    return f"repair the disk on {node.name} and restart the node"
+
+
+def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for line in snapshot.logged:
+        yield Finding(
+            "logged_problem",
+            "warning",
+            "node",
+            line.node,
+            f"{line.node} logged: {LogRecord(line.level, line.text, line.fields)}",
+            "run `microos logs --level warning` for details",
+        )
+
+
+def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    voters = [node for node in snapshot.nodes if node.name in snapshot.own.voters]
+    if snapshot.own.leader and len(snapshot.own.voters) < 3:
+        yield Finding(
+            "few_voters",
+            "warning",
+            "cluster",
+            "",
+            "a single failure would make config changes and locks unavailable: only "
+            f"{format_names(snapshot.own.voters)} can vote",
+            f"start nodes until there are three voters: {snapshot.join_command}",
+        )
+    if names := [node.name for node in voters if not node.advert.durable]:
+        # Durable buckets can end up on diskless voters after a restore, or after all nodes with a
+        # data directory have left the cluster.
+        buckets = "durable buckets, " if snapshot.durable.keys else ""
+        yield Finding(
+            "no_data_directory",
+            "critical" if buckets and snapshot.durable.requires_data_dir else "warning",
+            "cluster",
+            "",
+            f"these voters have no data directory: {format_names(names)}; {buckets}config, locks "
+            "and events will be lost if a majority of the voters stops",
+            "start nodes with a data directory, which will replace them as voters: "
+            f"{snapshot.join_command}",
+        )
+    zones = [node.advert.zone for node in voters]
+    regions = [region_of(zone) for zone in zones if "/" in zone]
+    if len({region_of(node.advert.zone) for node in snapshot.nodes}) == 1:
+        regions = []  # A single-region cluster isn't expected to survive a regional outage.
+    for kind, places in (("region", regions), ("zone", zones)):
+        for place, count in Counter(filter(None, places)).most_common(1):
+            if len(voters) > 2 and 2 * count > len(voters):
+                yield Finding(
+                    "voter_placement",
+                    "warning",
+                    "cluster",
+                    "",
+                    f"{kind} {place} has {count} of {len(voters)} voters, so losing it would make "
+                    "config changes, locks and events unavailable",
+                    f"start nodes in at least three {kind}s; a single small node in the third "
+                    f"{kind} is enough: `MICROOS_RING__ZONE=OTHER {snapshot.join_command[1:]}",
+                )
+                return  # Spreading voters across regions also spreads them across zones.
+
+
+def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for node in snapshot.own.other_clusters:
+        yield Finding(
+            "other_cluster",
+            "warning",
+            "cluster",
+            "",
+            f"{node} uses the same cluster label and secret but belongs to a different cluster",
+            "choose one cluster to keep; stop the other cluster's nodes, empty their data "
+            f"directories, and start them with `microos-node --join {snapshot.own.address}`",
+        )
+
+
+def _check_clocks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    clocks = {node.name: node.ahead for node in snapshot.nodes if node.usage}
+    median = sorted(clocks.values())[(len(clocks) - 1) // 2] if clocks else 0.0
+    for name, ahead in clocks.items():
+        if abs(ahead - median) > CLOCK_SKEW_MAX:
+            direction = "ahead of" if ahead > median else "behind"
+            yield Finding(
+                "clock_skew",
+                "warning",
+                "node",
+                name,
+                f"the clock on {name} is {abs(ahead - median):.1f} s {direction} the other nodes",
+                f"enable NTP: run `timedatectl set-ntp true` on the host running {name}",
+            )
+
+
+def _check_versions(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    own = snapshot.own
+    versions = {node.usage.version for node in snapshot.nodes if node.usage}
+    # A dead node's version may be unknown, and `_check_dead_nodes` already reports the node.
+    reachable = {node.name for node in snapshot.nodes if node.state != "dead"}
+    held_by = [name for name in own.version_held_by if name in reachable]
+    # A replaced node shares its successor's name, and its version may be unknown. Ignore it if the
+    # cluster version is already the latest, since there is no upgrade to block.
+    if held_by and own.cluster_version < CLUSTER_VERSION:
+        yield Finding(
+            "mixed_versions",
+            "warning",
+            "cluster",
+            "",
+            "new features are disabled, because an older version of microos is running on "
+            f"{format_names(held_by)}",
+            "upgrade those nodes, one at a time",
+        )
+    elif len(versions) > 1:
+        yield Finding(
+            "mixed_versions",
+            "warning",
+            "cluster",
+            "",
+            f"nodes are running different versions of microos: {format_names(sorted(versions))}",
+            "upgrade all nodes to the latest version, one at a time",
+        )
+
+
+def _check_open_files(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for node in snapshot.nodes:
+        if node.usage and node.usage.open_files > OPEN_FILES_THRESHOLD * node.usage.files_max > 0:
+            yield Finding(
+                "open_files",
+                "warning",
+                "node",
+                node.name,
+                f"{node.name} has {node.usage.open_files} open files, close to its limit of "
+                f"{node.usage.files_max}",
+                "restart it with a higher limit: `ulimit -n 65536`, or `LimitNOFILE` in systemd",
+            )
+
+
+def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    if snapshot.unknown:
+        errors = "; ".join(dict.fromkeys(snapshot.unknown.values()))
+        yield Finding(
+            "unknown",
+            "warning",
+            "cluster",
+            "",
+            f"the state of {format_names(snapshot.unknown)} is unknown: {errors}",
+            "resolve the other problems first; if `event.backend` is set, check that server",
+        )
+
+
+QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_replication)
+NODE_RULES = (_check_unresponsive, _check_disks, _check_memory)
+RISK_RULES = (
+    _check_data_loss,
+    _check_durable_quota,
+    _check_voters,
+    _check_other_clusters,
+    _check_clocks,
+    _check_versions,
+    _check_open_files,
+    _check_logged_events,
+    _check_unknown,
+)
+
+
+def _format_utc(unix_time: float) -> str:
+    from datetime import UTC, datetime
+
+    return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -1,0 +1,271 @@
+"""Collects the state of the cluster that the health rules examine.
+
+    local replicas of the member table, the ring and the log ─┐
+    every node's report and recent calls ─────────────────────┼─▶ ClusterSnapshot
+    consumer groups, durable buckets ─────────────────────────┘
+
+All remote reads run concurrently under one deadline, so a hung node or a lost quorum delays a
+snapshot by that much and no more. Whatever couldn't be read is recorded, never left out silently.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from math import inf
+from typing import Any, Literal, Protocol
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.clock import Clock
+from microos._base.types import NodeId
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.health import health_of
+from microos._cluster.membership.ring_membership import RingAdvert, advert_of
+from microos._cluster.statistics import NodeStatistics
+from microos.auth._auth import Auth
+from microos.discovery._discovery import Discovery
+from microos.errors import MicroosError
+from microos.event._delegated import GroupInfo
+from microos.event._events import Events
+from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.kv._durable import DurableUsage
+from microos.kv._kv import Kv
+from microos.kv._losses import DataLoss
+from microos.log._logs import Logs
+from microos.log._recent import LogLine
+from microos.metrics._history import History
+from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
+from microos.monitor._reachability import ReachabilityReport
+from microos.sync._lock import Sync
+
+RECENT_WINDOW = 600.0
+"""How far back to look for logged problems and service restarts, in seconds."""
+
+DATA_LOSS_WINDOW = 24 * 3600.0
+"""How far back to look for losses of in-memory data, in seconds."""
+
+REPORTED_EVENTS = {
+    "links.files_exhausted": RECENT_WINDOW,
+    "node.loop_blocked": RECENT_WINDOW,
+    "node.threads_stuck": RECENT_WINDOW,
+    "auth.no_token": 15.0,  # It is logged again on every retry.
+}
+"""Log events that indicate problems which don't show up in a node's statistics, and the seconds for
+which each is reported.
+"""
+
+DEADLINE_MARGIN = 0.05
+"""Seconds by which a snapshot outwaits its queries, so that they can return partial results."""
+
+STARTUP_GRACE = 10.0
+"""Seconds for which a new client may be unready or unresponsive without being reported."""
+
+
+class HealthSources(Protocol):
+    """The features of a `Node` that a snapshot is read from."""
+
+    _kernel: Kernel
+    auth: Auth
+    discovery: Discovery
+    event: Events
+    history: History
+    kv: Kv
+    logs: Logs
+    monitor: Monitor
+    sync: Sync
+
+    def statistics(self) -> NodeStatistics: ...
+
+
+class NodeSnapshot(msgspec.Struct, frozen=True):
+    """The state of one member."""
+
+    name: str
+    address: str
+    state: Literal["alive", "suspect", "dead"]
+    advert: RingAdvert
+    """The zone and storage state that the member advertises."""
+    owns_keys: bool = False
+    """Whether the member is a replica owner that hasn't been decommissioned."""
+    usage: ResourceUsage | None = None
+    """The member's resource usage, or None if it didn't respond."""
+    ahead: float = 0.0
+    """A lower bound on how far the member's wall clock is ahead of the local one, in seconds."""
+    is_dialable: bool = True
+    """False for a client that serves nothing, which may be behind a firewall or NAT."""
+
+
+class ClusterSnapshot(msgspec.Struct, frozen=True):
+    """The state of the cluster, as seen by the node that runs the diagnosis."""
+
+    own: NodeStatistics
+    """The local node's statistics."""
+    nodes: tuple[NodeSnapshot, ...]
+    under_replicated: int = 0
+    """The number of slots that may be under-replicated."""
+    is_paused: bool = False
+    """Whether automatic replacement is paused because too many replica owners failed at once."""
+    services: tuple[ServiceHealth, ...] = ()
+    groups: tuple[GroupInfo, ...] = ()
+    unknown: dict[str, str] = {}
+    """The error for each part of the snapshot that couldn't be read, keyed by its description."""
+    has_tokens: bool = False
+    """Whether the cluster requires a join token to admit new machines."""
+    memory: float = 0.0
+    """The fraction of its memory limit that the local KV store uses."""
+    logged: tuple[LogLine, ...] = ()
+    """Each node's most recent log line for each of `REPORTED_EVENTS`."""
+    starts: dict[str, int] = {}
+    """The number of instances of each service that started within `RECENT_WINDOW`."""
+    durable: DurableUsage = DurableUsage()
+    loss: DataLoss | None = None
+    """The last loss of in-memory data, if it was recent."""
+    reachability: dict[str, ReachabilityReport] = {}
+    """The probe results of each node that reported them in time, keyed by node name."""
+    probed: frozenset[str] = frozenset()
+    """The names of the nodes that were asked for probe results."""
+    time: float = 0.0
+    """When the snapshot was taken, as Unix time."""
+
+    @property
+    def join_command(self) -> str:
+        """The command that adds a node to this cluster."""
+        if self.has_tokens:
+            return (
+                "`microos-node --join-token TOKEN --data-dir DIR`, with a new token from "
+                "`microos cluster token`"
+            )
+        return f"`microos-node --join {self.own.address} --data-dir DIR`"
+
+    def inspection(self, node: NodeSnapshot) -> str:
+        """Return how to inspect a node. With join tokens, it rejects commands over TCP."""
+        if self.has_tokens:
+            return f"check the log of the process at {node.address}"
+        return f"run `microos status --node {node.address}`"
+
+
+async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
+    """Collect the state of all nodes, without probing the network.
+
+    Args:
+        timeout: Seconds after which a node is considered unresponsive.
+    """
+    kernel, clock = node._kernel, node._kernel.runtime.clock
+    started_at, settled = clock.wall(), settled_nodes(kernel)
+    deadline = clock.now() + timeout + DEADLINE_MARGIN
+    fields: dict[str, Any] = {}
+    unknown: dict[str, str] = {}
+    usages: dict[str, ResourceUsage] = {}
+    ended = started_at
+
+    async def read_nodes() -> None:
+        nonlocal ended
+        statistics = await node.monitor.statistics(timeout=timeout)
+        usages.update((usage.node, usage) for usage in statistics.nodes)
+        ended = clock.wall()
+
+    async def read_logs() -> None:
+        lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
+        fields["logged"] = reported_lines(lines, started_at)
+
+    async def read_groups() -> None:
+        # Hiding the groups whose topics the caller can't read would give a false all-clear.
+        fields["groups"] = tuple(await node.event._all_groups())
+
+    async def read_durable() -> None:
+        if kernel.log.has_leader:
+            fields["durable"] = await node.kv.durable_usage(timeout=timeout)
+
+    async def read(what: str, reader: Callable[[], Awaitable[None]]) -> None:
+        unknown[what] = f"no response within {timeout:g} s"
+        try:
+            with clock.timeout_at(deadline):
+                await reader()
+                del unknown[what]
+        except MicroosError as error:
+            unknown[what] = str(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read, "the nodes", read_nodes)
+        nursery.start_soon(read, "the logs", read_logs)
+        nursery.start_soon(read, "the consumer groups", read_groups)
+        nursery.start_soon(read, "the durable buckets", read_durable)
+
+    owners: set[NodeId] = set()
+    try:
+        ring, store = node.kv._ring(), node.kv.statistics()
+        fields["under_replicated"], fields["is_paused"] = store.under_replicated, bool(ring.paused)
+        fields["memory"] = store.bytes_kept / store.bytes_max
+        owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
+    except MicroosError as error:
+        unknown["the KV store"] = str(error)
+    # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
+    settled &= settled_nodes(kernel)
+    nodes = [
+        _node_snapshot(member, usages.get(member.name), owners, (started_at, ended))
+        for member in listed_members(kernel.members.all())
+        if member.node_id in settled
+    ]
+    # After disaster recovery, the lost replica owners are missing from the member list, so only
+    # their node IDs are known.
+    lost = RingAdvert(participate=True, durable=True)
+    unlisted = owners - {member.node_id for member in kernel.members.all()}
+    nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unlisted)]
+    since, loss = started_at - RECENT_WINDOW, node.kv.last_loss()
+    changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX)
+    return ClusterSnapshot(
+        node.statistics(),
+        tuple(nodes),
+        time=clock.wall(),
+        services=node.monitor.services(),
+        has_tokens=bool(node.auth.cluster.machines()),
+        starts=dict(Counter(change.service for change in changes if change.kind == "created")),
+        loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
+        unknown=dict(sorted(unknown.items())),
+        **fields,
+    )
+
+
+def _node_snapshot(
+    member: GossipMember,
+    usage: ResourceUsage | None,
+    owners: set[NodeId],
+    asked: tuple[float, float],
+) -> NodeSnapshot:
+    """Return the state of a member, which read its clock between the two Unix times in `asked`."""
+    ahead = usage.time - min(max(usage.time, asked[0]), asked[1]) if usage and usage.time else 0.0
+    return NodeSnapshot(
+        member.name,
+        str(member.address),
+        ("alive", "suspect", "dead")[member.state],
+        advert_of(member),
+        member.node_id in owners,
+        usage,
+        ahead,
+        not member.is_leaf,
+    )
+
+
+def settled_nodes(kernel: Kernel) -> set[NodeId]:
+    """Return the IDs of the nodes that have neither left nor are being deployed."""
+    clock = kernel.runtime.clock
+    present = (member for member in kernel.members.all() if member.state is not MemberState.LEFT)
+    return {member.node_id for member in present if not _is_being_deployed(member, clock)}
+
+
+def _is_being_deployed(member: GossipMember, clock: Clock) -> bool:
+    """Return whether a client is starting or stopping, as one always is in a rolling deployment."""
+    health = health_of(member)
+    # `member.since` alone isn't enough, because it is reset whenever a suspicion is refuted.
+    age = max(clock.now() - member.since, clock.wall() - (health.since or inf))
+    is_new = health.phase == "starting" and age < STARTUP_GRACE
+    return member.is_client and (is_new or health.phase == "draining")
+
+
+def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
+    """Return each node's latest line for each of `REPORTED_EVENTS`, unless it is too old."""
+    recent = (line for line in lines if line.time > now - REPORTED_EVENTS.get(line.text, -inf))
+    return tuple({(line.node, line.text): line for line in recent}.values())
