@@ -78,7 +78,7 @@ class TrafficSummary:
         is_live: bool = False,
     ) -> None:
         from microos.discovery._record import is_internal
-        from microos.metrics._traffic import CallStatistics, ClusterTraffic, service_of
+        from microos.metrics._traffic import ClusterTraffic, service_of
 
         def callee(kind: str, name: str) -> str | None:
             service = service_of(name) if kind == "rpc" else ""
@@ -88,6 +88,11 @@ class TrafficSummary:
             service = callee(kind, name)
             return (callers.get(node, node), service) if service else None
 
+        def instance(node: str, kind: str, name: str) -> tuple[str, str] | None:
+            service, _, target = name.partition("@")
+            is_listed = kind == "attempt" and target and not is_internal(service)
+            return (service, target) if is_listed else None
+
         traffic = ClusterTraffic(reports, period, is_live=is_live)
         self.reports = reports
         self.idle = traffic.empty_series()
@@ -96,10 +101,15 @@ class TrafficSummary:
         self.endpoints = traffic.group_by(
             lambda node, kind, name: name if callee(kind, name) else None
         )
-        handlers = traffic.group_by(
-            lambda node, kind, name: (node, name) if kind == "handler" else None
+        self.instances = traffic.group_by(instance)
+        """The attempts sent to each instance, keyed by service and node name.
+
+        Callers measure these, so they include time in the instance's queue or blocked event loop.
+        """
+        self.handlers = traffic.group_by(
+            lambda node, kind, name: (name, node) if kind == "handler" else None
         )
-        self.handlers = {key: rates_of(series) for key, series in handlers.items()}
+        """The time in each instance's handlers, keyed like `instances`."""
         self.edges = [
             CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.group_by(edge).items()
         ]
@@ -107,12 +117,11 @@ class TrafficSummary:
         self.failing: dict[str, CallStatistics] = {}
         """Recent call statistics for each service that is currently failing."""
         for name, series in self.services.items():
-            recent = CallStatistics()
-            for point in series.points[-2:]:
-                recent.add(point)
+            recent = series.recent
             if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
                 self.failing[name] = recent
-        for series in (*self.services.values(), *self.endpoints.values(), *self.kinds.values()):
+        groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
+        for series in (series for group in groups for series in group.values()):
             # Precompute the cached total in this worker thread, to avoid blocking the event loop.
             _ = series.total
 

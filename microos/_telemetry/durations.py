@@ -1,16 +1,31 @@
-"""Latency histograms for a node's operations, populated from finished spans."""
+"""Latency histograms for a node's operations, and the one definition of a failure.
+
+| `outcome` | The operation | Comparable HTTP status |
+|---|---|---|
+| `ok` | returned, however many retries or hedges that took | 2xx |
+| `rejected` | raised a `RejectedError`, including any subclass | 4xx |
+| `failed` | raised any other exception | 5xx |
+| `cancelled` | was abandoned by its caller, so it neither succeeded nor failed | none |
+
+Every error rate in microos is derived from this label.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from microos._base import shared_state
+from microos._base.exceptions import unwrap_group
 from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
-from microos._telemetry.metric import Histogram
+from microos._telemetry.metric import OVERFLOW, Histogram, HistogramSeries
 from microos._telemetry.metric_registry import MetricFamily, Registry
+from microos._telemetry.span_recorder import CANCELLED
+from microos.errors import RejectedError
+
+OK, REJECTED, FAILED = "ok", "rejected", "failed"
 
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
@@ -21,36 +36,50 @@ BATCH_SIZE = 500
 LOCK_TIMEOUT = 0.5
 """Seconds that the node waits for an application's thread to finish merging a batch."""
 
+INTERNAL_BUCKET = " microos."
+"""Marks the span name of an operation on one of the platform's buckets, as in `get microos.traces`.
+
+These aren't measured, because storing telemetry would then produce more telemetry to store.
+"""
+
 Labels = tuple[str, ...]
+
+
+def outcome_of(error: BaseException) -> str:
+    """Return the outcome of an operation that raised `error`."""
+    error = unwrap_group(error)
+    if not isinstance(error, Exception):
+        return CANCELLED
+    return REJECTED if isinstance(error, RejectedError) else FAILED
 
 
 class SpanDurations(Histogram):
     """A latency histogram for one kind of span. Pass it to `SpanRecorder.span`.
 
-    The `outcome` label is `ok`, `cancelled` or the name of an exception type. Recent durations are
+    The last two labels are `outcome` and `error`, the exception's class name. Recent durations are
     also tracked separately, because `node.history` samples them every 10 seconds, and diffing the
     whole histogram against an earlier snapshot would be much slower.
 
     Args:
-        label: The label that holds the span name. If empty, spans aren't broken down by name.
+        labels: The labels that hold the span name. Without any, spans aren't broken down by name.
     """
 
-    def __init__(self, registry: Registry, name: str, help: str, label: str = "") -> None:
-        self._has_names = bool(label)
-        self._new: deque[tuple[str, str, float]] = deque()
-        """The name, error and duration of each buffered span. Any thread may append."""
+    def __init__(self, registry: Registry, name: str, help: str, *labels: str) -> None:
+        self._has_names = bool(labels)
+        self._new: deque[tuple[str | Labels, tuple[str, str] | None, float]] = deque()
+        """The name, error labels and duration of each buffered span. Any thread may append."""
         self._recent: dict[Labels, Distribution] = {}
-        labels = [label, "outcome"] if label else ["outcome"]
-        super().__init__(name, help, labels, registry=registry)
+        super().__init__(name, help, [*labels, "outcome", "error"], registry=registry)
 
-    def add(self, name: str, error: str, duration: float) -> None:
+    def add(self, name: str | Labels, error: BaseException | None, duration: float) -> None:
         """Record the duration of one operation.
 
         Args:
-            error: The span's error, or an empty string if it succeeded.
+            name: The span name, or a tuple if it has several labels.
+            error: The exception that ended the operation, or None if it succeeded.
             duration: The duration in seconds.
         """
-        self._new.append((name, error, duration))
+        self._new.append((name, None if error is None else _error_labels(error), duration))
         if len(self._new) >= BATCH_SIZE:
             with self._locked(0.0) as is_locked:
                 if is_locked:
@@ -68,20 +97,27 @@ class SpanDurations(Histogram):
 
     def _flush(self) -> None:
         """Merge the buffered durations into both the cumulative and the recent distributions."""
-        new = defaultdict(list)
+        new, pop = defaultdict(list), self._new.popleft
         with suppress(IndexError):
             for _ in range(len(self._new)):
-                name, error, duration = self._new.popleft()
-                new[name, error and error.partition(":")[0]].append(duration)
+                name, error, duration = pop()
+                new[name, error].append(duration)
         for (name, error), durations in new.items():
-            outcome = error or "ok"
-            labels: Labels = (name, outcome) if self._has_names else (outcome,)
+            if INTERNAL_BUCKET in name:
+                continue
+            names = (name,) if isinstance(name, str) else name
+            labels = (*(names if self._has_names else ()), *(error or (OK, "")))
             found = Distribution.from_values(durations)
-            self.labels(*labels)._distribution.merge(found)
-            if labels not in self._recent and len(self._recent) < SERIES_MAX:
-                self._recent[labels] = Distribution(factor=FACTOR)
-            if labels in self._recent:
-                self._recent[labels].merge(found)
+            series = self._series.setdefault(_bounded(labels, self._series), HistogramSeries())
+            series._distribution.merge(found)
+            recent = _bounded(labels, self._recent)
+            self._recent.setdefault(recent, Distribution(factor=FACTOR)).merge(found)
+
+    def prune(self, is_obsolete: Callable[[Labels], bool]) -> None:
+        """Delete the series that will never change again, to make room for new ones."""
+        with self._locked(LOCK_TIMEOUT):
+            for labels in list(filter(is_obsolete, self._series)):
+                del self._series[labels]
 
     def take(self) -> dict[Labels, Distribution]:
         """Return the durations recorded since the previous call, keyed by label values."""
@@ -95,3 +131,15 @@ class SpanDurations(Histogram):
         with self._locked(LOCK_TIMEOUT):
             self._flush()
             return super().collect()
+
+
+def _error_labels(error: BaseException) -> tuple[str, str]:
+    outcome = outcome_of(error)
+    return outcome, "" if outcome == CANCELLED else type(unwrap_group(error)).__name__
+
+
+def _bounded(labels: Labels, known: Collection[Labels]) -> Labels:
+    """Apply the cardinality limit, but keep the outcome, so that failures are always counted."""
+    if labels in known or len(known) < SERIES_MAX:
+        return labels
+    return (*[OVERFLOW] * (len(labels) - 2), labels[-2], OVERFLOW)

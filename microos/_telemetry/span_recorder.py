@@ -110,7 +110,7 @@ class CallAttempt(msgspec.Struct, frozen=True, gc=False):
 class DurationSink(Protocol):
     """Receives the durations of finished spans (`_telemetry/durations.py`)."""
 
-    def add(self, name: str, error: str, duration: float) -> None: ...
+    def add(self, name: str, error: BaseException | None, duration: float) -> None: ...
 
 
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
@@ -210,7 +210,7 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             if (is_notable or trace.is_sampled) and self._kind not in NON_REQUEST_KINDS:
                 recorder.keep(trace.id, is_sample=not is_notable)
         if self._durations is not None:
-            self._durations.add(self.name, self.error, took)
+            self._durations.add(self.name, error, took)
 
     def _describe(self, error: BaseException) -> str:
         """Describe `error`, and retain the trace unless it is a cancellation or a rejection."""

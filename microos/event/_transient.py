@@ -259,7 +259,7 @@ class MessageBus:
             # from the span buffer.
             started_at = recorder.now()
             await self._send_to_all(topic, packed, receivers, b"")
-            self._durations.add(topic, "", recorder.now() - started_at)
+            self._durations.add(topic, None, recorder.now() - started_at)
         return len(receivers)
 
     def _send_to_all(

@@ -20,6 +20,7 @@ from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
+from microos._telemetry.durations import FAILED, REJECTED
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.process_metrics import cpu_time, memory, microos_version
 from microos._telemetry.span_recorder import CANCELLED
@@ -46,7 +47,7 @@ NAMES_MAX = 200
 Calls to any additional endpoints are aggregated into a single entry.
 """
 
-KINDS = ("rpc", "handler", "kv", "commit")
+KINDS = ("rpc", "attempt", "handler", "kv", "commit")
 """The kinds of operation to sample, each from its `microos_KIND_duration_seconds` histogram."""
 
 LENGTHS = tuple(period // POINTS for period in PERIODS)
@@ -190,12 +191,19 @@ class History(Handle):
             durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
             if durations is None:  # A client creates most features on first use.
                 continue
-            for (*names, outcome), found in durations.take().items():
-                # A cancelled call is neither a success nor an error.
-                if outcome != CANCELLED:
-                    name = self._name_of(kind, "".join(names))
+            recent = durations.take()
+            for (*names, outcome, _), found in recent.items():
+                # A cancelled call is neither a success nor an error. A cancelled attempt still
+                # shows for how long an instance didn't respond.
+                if outcome != CANCELLED or kind == "attempt":
+                    name = self._name_of(kind, "@".join(names))
                     calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
-                    calls.add(CallStatistics(0 if outcome == "ok" else found.count, found))
+                    errors, rejections = (found.count * (outcome == o) for o in (FAILED, REJECTED))
+                    calls.add(CallStatistics(errors, found, rejections))
+            if kind == "attempt" and recent:
+                # Recycled workers have new names, and would soon exhaust the cardinality limit.
+                known = {OVERFLOW, *(member.name for member in self._kernel.members.all())}
+                durations.prune(lambda labels, known=known: labels[1] not in known)
 
     def _name_of(self, kind: str, name: str) -> str:
         """Return the name under which calls are counted."""

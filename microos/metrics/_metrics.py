@@ -24,6 +24,7 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
 from microos._telemetry import process_metrics
 from microos._telemetry.distribution import Distribution
+from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
@@ -113,7 +114,9 @@ class EndpointCalls(msgspec.Struct, frozen=True):
     """
 
     success: Distribution = msgspec.field(default_factory=Distribution)
-    """Calls that returned a result."""
+    """Calls that returned a result, even if only after a retry or hedge."""
+    rejected: Distribution = msgspec.field(default_factory=Distribution)
+    """Calls that raised a `RejectedError`, which isn't a failure."""
     error: Distribution = msgspec.field(default_factory=Distribution)
     """Calls that failed, apart from those counted in `dropped`."""
     dropped: Distribution = msgspec.field(default_factory=Distribution)
@@ -269,7 +272,9 @@ class Metrics(Handle):
                     and isinstance(sample.value, Distribution)
                 ):
                     found = endpoints.setdefault(endpoint, EndpointCalls())
-                    _distribution_for_outcome(found, outcome).merge(sample.value)
+                    _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(
+                        sample.value
+                    )
         return ServiceCalls(dict(sorted(endpoints.items())), missing)
 
     async def _exchange(
@@ -389,10 +394,10 @@ class Metrics(Handle):
         yield _counter("events", "Rare internal events, by name.", found.counters.items(), "event")
 
 
-def _distribution_for_outcome(calls: EndpointCalls, outcome: str) -> Distribution:
-    if outcome == "ok":
-        return calls.success
-    was_dropped = isinstance(error_from_name(outcome, "", ""), UnavailableError)
+def _distribution_for_outcome(calls: EndpointCalls, outcome: str, error: str) -> Distribution:
+    if outcome != FAILED:
+        return calls.success if outcome == OK else calls.rejected
+    was_dropped = isinstance(error_from_name(error, "", ""), UnavailableError)
     return calls.dropped if was_dropped else calls.error
 
 

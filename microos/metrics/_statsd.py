@@ -98,7 +98,7 @@ class StatsdEncoder:
         ]
         name = self._prefix + family.name
         if self._dialect == "statsd":
-            return ".".join([name, *(value for _, value in pairs)]), ""
+            return ".".join([name, *(value or "_" for _, value in pairs)]), ""
         if self._dialect == "telegraf":
             # Telegraf discards lines that contain an empty tag value, so substitute a placeholder.
             return ",".join([name, *(f"{label}={value or '_'}" for label, value in pairs)]), ""

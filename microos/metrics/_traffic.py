@@ -35,12 +35,15 @@ class CallStatistics(msgspec.Struct, array_like=True):
     """The error count and latency distribution of a set of completed calls."""
 
     errors: int = 0
+    """The number of calls that failed, as defined in `_telemetry/durations.py`."""
     durations: Distribution = msgspec.field(default_factory=lambda: Distribution(factor=FACTOR))
     """The latencies of all calls, including failed ones, in seconds."""
+    rejections: int = 0
 
     def add(self, other: CallStatistics) -> None:
         """Merge `other` into these statistics."""
         self.errors += other.errors
+        self.rejections += other.rejections
         self.durations.merge(other.durations)
 
     @property
@@ -57,6 +60,7 @@ class HistoryPoint(msgspec.Struct, array_like=True):
     | kind | name |
     |---|---|
     | `rpc` | the endpoint that this node called |
+    | `attempt` | `SERVICE@NODE`, the instance that this node sent an attempt to |
     | `handler` | the local service that handled the call |
     | `kv`, `commit` | empty; these cover KV store operations, and config and lock changes |
     """
@@ -134,6 +138,14 @@ class CallSeries:
         for point in self.points:
             total.add(point)
         return total
+
+    @cached_property
+    def recent(self) -> CallStatistics:
+        """The calls of the last two points, which are 20 seconds in the shortest period."""
+        recent = CallStatistics()
+        for point in self.points[-2:]:
+            recent.add(point)
+        return recent
 
     @property
     def rate(self) -> float:

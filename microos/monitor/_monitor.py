@@ -26,6 +26,7 @@ from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
+from microos._telemetry.durations import FAILED
 from microos._telemetry.metric_registry import MetricFamily
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
@@ -62,9 +63,6 @@ FORWARD_MARGIN = 0.25
 
 DIAL_BACK_DELAY = 0.5
 """Seconds between a node's first link and its dial-back check, which mustn't slow its startup."""
-
-DROPPED = (CANCELLED, "UncertainError")
-"""Handler outcomes for which the caller never received a result."""
 
 
 GRACE_PERIODS = 10
@@ -156,7 +154,7 @@ class HandlerUsage(msgspec.Struct, frozen=True):
     count: int
     """The total number of calls, including failed and dropped ones."""
     errors: int
-    """The number of calls whose handler raised an exception."""
+    """The number of calls whose handler failed. A `RejectedError` isn't a failure."""
     dropped: int
     """The number of calls whose caller never received a result, for example after a timeout."""
     mean: float
@@ -611,22 +609,21 @@ def _handlers(durations: MetricFamily) -> Iterator[HandlerUsage]:
     """Yield the statistics for each endpoint.
 
     Args:
-        durations: The handler latency histogram, with the labels `endpoint` and `outcome`.
+        durations: The handler latency histogram, labelled by endpoint, outcome and error.
     """
     totals: dict[str, Distribution] = {}
     counts: Counter[tuple[str, str]] = Counter()
-    for (endpoint, outcome), duration in durations.samples:
+    for (endpoint, outcome, error), duration in durations.samples:
         if not is_internal(endpoint):
             assert isinstance(duration, Distribution)
             totals.setdefault(endpoint, Distribution()).merge(duration)
-            counts[endpoint, "dropped" if outcome in DROPPED else outcome] += duration.count
+            counts[endpoint, CANCELLED if error == "UncertainError" else outcome] += duration.count
     for endpoint, total in sorted(totals.items()):
-        dropped = counts[endpoint, "dropped"]
         yield HandlerUsage(
             endpoint,
             count=total.count,
-            errors=total.count - counts[endpoint, "ok"] - dropped,
-            dropped=dropped,
+            errors=counts[endpoint, FAILED],
+            dropped=counts[endpoint, CANCELLED],
             mean=total.mean,
             deviation=total.deviation,
             p95=total.quantile(0.95),

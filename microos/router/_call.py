@@ -29,7 +29,7 @@ from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._security.access import Authorizer, actor
-from microos._telemetry.durations import SpanDurations
+from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
 from microos._telemetry.log_record import safe_str
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import MicroosError, UnavailableError, UncertainError
@@ -162,8 +162,7 @@ class CallDispatcher:
             failure = error
             if call._routed is not None:
                 call._routed.close()  # A signal handler may have raised outside `_attempt`'s `try`.
-            if isinstance(error, Exception):  # A cancelled call is neither a success nor an error.
-                endpoint.errors += 1
+            endpoint.errors += outcome_of(error) == FAILED
             raise
         finally:
             endpoint.in_progress -= 1
@@ -469,6 +468,9 @@ def _record_failure(
             return _no_response_error(call, call.deadline - attempt.since, error)
     elif now >= call.deadline and streams is None:
         attempt.timed_out(now)
+    elif streams is None:
+        # A caller with its own, shorter timeout would otherwise hide an instance that hangs.
+        attempt.measure(error, now)
     return error
 
 

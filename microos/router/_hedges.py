@@ -127,7 +127,7 @@ class HedgedRequest:
                 request.cancel()
                 # The hedged request started later but finished first, so count the original
                 # attempt as a timeout.
-                request.attempt.timed_out(now)
+                request.attempt.timed_out(now, is_overtaken=True)
             if isinstance(outcome, MicroosError):
                 hedge.failed(outcome, now)
             else:

@@ -89,6 +89,13 @@ class Router(Handle):
             "Client-side call latency, including all retries.",
             "endpoint",
         )
+        self._attempts = SpanDurations(
+            kernel.telemetry.metrics,
+            "microos_attempt_duration_seconds",
+            "Client-side latency of each attempt, by the instance that it was sent to.",
+            "callee",
+            "callee_instance",
+        )
         self._shared = DispatchContext(
             self._endpoints,
             self._endpoint,
@@ -366,7 +373,7 @@ class Router(Handle):
         view = self._services.get(service)
         if view is None:
             view = self._services[service] = ServiceView(
-                service, self._kernel.node_id, self._random
+                service, self._kernel.node_id, self._random, self._attempts
             )
             view.was_known = service in self._known
             view.services = self._known

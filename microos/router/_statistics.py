@@ -26,7 +26,7 @@ class EndpointStatistics(msgspec.Struct, frozen=True):
     success: int
     """The number of calls that returned a result."""
     error: int
-    """The number of calls that raised an error."""
+    """The number of calls that failed. A `RejectedError` is neither a success nor a failure."""
     retries: int
     """The number of attempts beyond the first, including hedges and transparent retries."""
 

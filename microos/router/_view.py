@@ -19,6 +19,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.types import RandomSource, is_in_region
+from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Instance
 from microos.errors import (
     CircuitOpenError,
@@ -27,6 +28,7 @@ from microos.errors import (
     NoQuorumError,
     OverloadedError,
     RejectedError,
+    RemoteError,
     UnavailableError,
     UncertainError,
     root_cause,
@@ -35,7 +37,7 @@ from microos.router._breaker import NO_PENALTIES, EndpointCircuits
 from microos.router._budget import RetryBudget
 from microos.router._pick import SMOOTHING_MEAN, Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
-from microos.router._retry import lacks_endpoint
+from microos.router._retry import has_declined, lacks_endpoint
 from microos.router._selection import ANY, InstanceSelector
 from microos.router._split import TrafficSplit
 from microos.rpc.messages import LoadReport
@@ -89,8 +91,12 @@ NO_NODES: Mapping[str, None] = MappingProxyType({})
 class ServiceView:
     """The routing state for one service."""
 
-    def __init__(self, service: str, caller: str, random: RandomSource) -> None:
+    def __init__(
+        self, service: str, caller: str, random: RandomSource, attempts: SpanDurations | None = None
+    ) -> None:
         self.service = service
+        self.attempts = attempts
+        """Receives the duration of each attempt, by service and instance."""
         self.balancer = LoadBalancer(caller, random)
         self.budget = RetryBudget()
         self.instances: dict[str, Instance] = {}
@@ -539,9 +545,11 @@ class RoutedAttempt:
         if self._is_settled:
             return
         self._is_settled = True
-        if self._endpoint.view.splits:
+        view, averages, elapsed = self._endpoint.view, self._endpoint.averages, now - self.since
+        if view.splits:
             self._count_for_splits(now, failed=False)
-        averages, elapsed = self._endpoint.averages, now - self.since
+        if view.attempts is not None:
+            view.attempts.add((view.service, self.instance.name), None, elapsed)
         averages.latency += (
             SMOOTHING_MEAN * (elapsed - averages.latency) if averages.latency else elapsed
         )
@@ -555,6 +563,8 @@ class RoutedAttempt:
         if self._is_settled:
             return
         self._is_settled = True
+        if not has_declined(error):  # Instances decline calls during every rolling deployment.
+            self.measure(error, now)
         self._count_for_splits(now, failed=not _is_rejection(error))
         load: LoadReport | None = getattr(error, "_load", None)
         if load is not None:
@@ -582,6 +592,7 @@ class RoutedAttempt:
     def upstream_failed(self, now: float) -> None:
         """Record that the instance responded, but reported that one of its dependencies failed."""
         self._is_settled = True
+        self.measure(RemoteError(), now)
         self._count_for_splits(now, failed=True)
         self._avoid_briefly(now)
 
@@ -593,10 +604,22 @@ class RoutedAttempt:
         if self._permit is not None:
             self._permit.succeeded(now)
 
-    def timed_out(self, now: float) -> None:
-        """Record that no response arrived in time."""
+    def measure(self, error: BaseException, now: float) -> None:
+        """Add an unsuccessful attempt to the instance's metrics, without affecting routing."""
+        view = self._endpoint.view
+        if view.attempts is not None:
+            view.attempts.add((view.service, self.instance.name), error, now - self.since)
+
+    def timed_out(self, now: float, *, is_overtaken: bool = False) -> None:
+        """Record that no response arrived in time.
+
+        Args:
+            is_overtaken: Whether a hedge has responded instead. The metrics then show the attempt
+                as cancelled rather than failed.
+        """
         if not self._is_settled:
             self._is_settled = True
+            self.measure(BaseException() if is_overtaken else UncertainError(), now)
             self._count_for_splits(now, failed=True)
             self._record_failure(1.0, now, f"node {self.instance.name!r} did not respond in time")
 

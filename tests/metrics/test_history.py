@@ -7,12 +7,14 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+import trio
 
+from microos._admin.cluster_view import TrafficSummary
 from microos._cluster.kernel import Kernel
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR, SpanDurations
 from microos._telemetry.metric_registry import Registry
-from microos._telemetry.span_recorder import CANCELLED
+from microos.errors import ConflictError, RejectedError, RemoteError
 from microos.metrics._history import KINDS, LENGTHS, NAMES_MAX, History, HistoryQuery, PointStore
 from microos.metrics._traffic import (
     PERIODS,
@@ -23,7 +25,7 @@ from microos.metrics._traffic import (
     TrafficHistory,
     service_of,
 )
-from tests.acceptance.work import AGAIN, Work
+from tests.acceptance.work import AGAIN, ONCE, Work, fail_unavailable, hang
 from tests.sim.scenario import Cluster, run_cluster
 
 
@@ -44,13 +46,13 @@ class Recorded:
 
     def __init__(self) -> None:
         self.clock, registry = Clock(), Registry()
-        labels = {"rpc": "endpoint", "handler": "endpoint"}
+        labels = {"rpc": ["endpoint"], "handler": ["endpoint"], "attempt": ["callee", "instance"]}
         self.durations = {
             kind: SpanDurations(
                 registry,
                 f"microos_{kind}_duration_seconds",
                 "A duration.",
-                labels.get(kind, ""),
+                *labels.get(kind, ()),
             )
             for kind in KINDS
         }
@@ -63,8 +65,9 @@ class Recorded:
         )
         self.history = History(cast(Kernel, kernel), cast(Any, None))
 
-    def call(self, endpoint: str, outcome: str = "ok", duration: float = 0.01) -> None:
-        error = "" if outcome == "ok" else outcome
+    def call(
+        self, endpoint: str, error: BaseException | None = None, duration: float = 0.01
+    ) -> None:
         self.durations["rpc"].add(endpoint, error, duration)
 
     def traffic(self, period: int, *, is_live: bool = False) -> ClusterTraffic:
@@ -113,8 +116,12 @@ def test_rates_errors_and_quantiles_match_the_calls() -> None:
     node = Recorded()
     for _ in range(30):
         for number in range(100):
-            node.call("shop.price", "ok" if number % 4 else "RemoteError", number / 1000)
-        node.call("shop.price", CANCELLED, 9.0)
+            node.call(
+                "shop.price",
+                [RemoteError(), ConflictError(), None, None][number % 4],
+                number / 1000,
+            )
+        node.call("shop.price", KeyboardInterrupt(), 9.0)
         node.clock.time += 10.0
         node.history._sample()
     node.clock.time += 1.0
@@ -201,3 +208,77 @@ def test_every_node_aggregates_the_cluster_and_lists_unresponsive_nodes() -> Non
 
     work = Work(1, 2)
     run_cluster(scenario, 3, seed=53, services=work)
+
+
+class SoldOutError(RejectedError):
+    """An application's own rejection."""
+
+
+async def reject(id: int) -> None:
+    raise SoldOutError
+
+
+async def crash(id: int) -> None:
+    raise ZeroDivisionError
+
+
+@pytest.mark.sim
+def test_only_calls_that_fail_in_the_end_are_errors() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await work.wait_until_known(cluster)
+        node = cluster[0]
+        work.declining[1] = fail_unavailable  # The call is retried.
+        while not any(run.machine == 1 for run in work.runs):
+            await node.call(ONCE, 0)
+        work.declining.clear()
+        work.behavior[1] = hang  # The call is hedged.
+        while not any(run.machine == 1 for run in work.runs_of(1)):
+            await node.call(AGAIN, 1)
+            await cluster.sleep(0.5)
+        successes = sum(run.machine == 2 for run in work.runs)
+        for behavior, error in (
+            (reject, SoldOutError),
+            (reject, SoldOutError),
+            (crash, RemoteError),
+        ):
+            work.behavior = {1: behavior, 2: behavior}
+            with pytest.raises(error):
+                await node.call(ONCE, 2)
+        await cluster.sleep(10.0)
+
+        traffic = TrafficSummary(await cluster[2].history.read(), 300, {})
+        total = traffic.services["work"].total
+        assert (total.count, total.rejections, total.errors) == (successes + 3, 2, 1)
+        once, again = map((await node.metrics.calls("work")).endpoints.get, (ONCE.name, AGAIN.name))
+        assert once is not None
+        assert again is not None
+        assert (once.rejected.count, once.error.count, again.error.count) == (2, 1, 0)
+        assert sum(endpoint.error for endpoint in node.router.statistics().endpoints) == 1
+        for side in ("rpc", "attempt", "handler"):
+            name = f"microos_{side}_duration_seconds"
+            assert (await node.metrics.cluster(name, outcome="rejected")).value == 2
+            # Below the level of calls, the attempt that was retried is a failure too.
+            failed = await node.metrics.cluster(name, outcome="failed")
+            assert failed.value == (1 if side == "rpc" else 2)
+
+    work = Work(1, 2)
+    run_cluster(scenario, 3, seed=1, services=work, middleware=[work.middleware])
+
+
+@pytest.mark.sim
+def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await work.wait_until_known(cluster)
+        cluster.pause(1, 0.8)
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(cluster[0].call, ONCE, number)
+        await cluster.sleep(10.0)
+
+        traffic = TrafficSummary(await cluster[2].history.read(), 300, {})
+        assert traffic.instances["work", "n1"].recent.durations.quantile(0.5) > 0.7
+        assert traffic.instances["work", "n2"].recent.durations.quantile(0.5) < 0.1
+        assert traffic.handlers["work", "n1"].recent.durations.quantile(0.5) < 0.1
+
+    work = Work(1, 2)
+    run_cluster(scenario, 3, seed=1, services=work)

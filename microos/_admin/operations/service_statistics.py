@@ -145,7 +145,7 @@ async def describe(
         )
     traffic, instances, endpoints = cluster.traffic, [], []
     for each in cluster.services[name]:
-        rates = traffic.handlers.get((each.name, name)) or rates_of(traffic.idle)
+        rates = rates_of(traffic.instances.get((name, each.name), traffic.idle))
         report = traffic.reports.nodes.get(each.name)
         running = report.running.get(name, 0) if report else 0
         instances.append(
