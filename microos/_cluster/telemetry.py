@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from traceback import format_exception
 from typing import Any, TypeVar
 
@@ -10,10 +10,12 @@ from microos._cluster.diagnostics import InternalError
 from microos._cluster.local_node import LocalNode
 from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
-from microos._telemetry.metric_registry import Registry
+from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span_recorder import SpanRecorder
 
 T = TypeVar("T")
+
+ClusterCollector = Callable[[float], Awaitable[Iterable[MetricFamily]]]
 
 
 class NodeTelemetry:
@@ -25,6 +27,7 @@ class NodeTelemetry:
         self._followers: dict[type, list[Callable[[Any], None]]] = {}
         self._queues: list[Callable[[], tuple[QueueStatistics, ...]]] = []
         self.metrics = Registry()
+        self.cluster_collectors: dict[str, ClusterCollector] = {}
         self.recorder = SpanRecorder(
             runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace
         )
@@ -57,6 +60,19 @@ class NodeTelemetry:
             return
         self._runtime.counters["internal_errors"] += 1
         self._runtime.observe(source, InternalError("".join(format_exception(error))))
+
+    def add_cluster_metrics(self, name: str, collect: ClusterCollector) -> None:
+        """Add metrics that describe the whole cluster, such as consumer lag, to `/metrics/cluster`.
+
+        A client has a member respond to its scrapes, so `collect` runs on one member per scrape.
+
+        Args:
+            name: Identifies the collector in `microos_collector_up`, which is 0 if it raises a
+                `MicroosError` or is cancelled.
+            collect: Receives the seconds that it may wait for other nodes, and is cancelled after
+                twice that time.
+        """
+        self.cluster_collectors[name] = collect
 
     def add_queues(self, queues: Callable[[], tuple[QueueStatistics, ...]]) -> None:
         """Add a feature's queues to the node's statistics."""
