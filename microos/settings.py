@@ -61,6 +61,7 @@ __all__ = [
     "GossipSettings",
     "HttpSettings",
     "KvSettings",
+    "MonitorSettings",
     "OidcSettings",
     "RaftSettings",
     "RingSettings",
@@ -666,6 +667,27 @@ class TraceSettings(Section, frozen=True, kw_only=True):
     """
 
 
+class MonitorSettings(Section, frozen=True, kw_only=True):
+    """The thresholds of the health checks. The node that you ask applies its own values.
+
+    Example:
+        >>> microos.Settings.lan(monitor={"error_rate": 0.05}).monitor.error_rate
+        0.05
+    """
+
+    error_rate: _Fraction = 0.01
+    """The fraction of an endpoint's recent calls that must fail for it to be reported."""
+
+    slow_factor: _Factor = 3.0
+    """How many times slower than its siblings an instance must be for it to be reported."""
+
+    slow_disk: _Seconds = 0.1
+    """The median fsync latency, in seconds, above which a disk is reported as slow."""
+
+    consumer_delay: _Seconds = 20.0
+    """Seconds that an event may remain unhandled before its consumer group is reported."""
+
+
 class Settings(Section, frozen=True, kw_only=True):
     """The immutable settings of one node.
 
@@ -782,6 +804,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Key placement."""
     kv: KvSettings = KvSettings()
     """The key-value store."""
+    monitor: MonitorSettings = MonitorSettings()
+    """The thresholds of the health checks."""
     trace: TraceSettings = TraceSettings()
     """Distributed tracing."""
 

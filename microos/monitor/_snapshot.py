@@ -39,6 +39,7 @@ from microos.log._recent import LogLine
 from microos.metrics._history import History
 from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
+from microos.settings import MonitorSettings
 from microos.sync._lock import Sync
 
 RECENT_WINDOW = 600.0
@@ -129,6 +130,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The names of the nodes that were asked for probe results."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
+    thresholds: MonitorSettings = MonitorSettings()
 
     @property
     def join_command(self) -> str:
@@ -220,6 +222,7 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         node.statistics(),
         tuple(nodes),
         time=clock.wall(),
+        thresholds=kernel.settings.monitor,
         services=node.monitor.services(),
         has_tokens=bool(node.auth.cluster.machines()),
         starts=dict(Counter(change.service for change in changes if change.kind == "created")),
