@@ -37,26 +37,29 @@ of an error.
 
 
 class CallRates(Struct):
-    """The call rate per second, the error rate, and latency percentiles."""
+    """The call rate per second, the error rate, and latency percentiles.
 
-    rate: float
-    error_rate: float
-    p50_ms: float
-    p99_ms: float
+    The rate is null if the period wasn't measured, and the others also if it had no calls.
+    """
+
+    rate: float | None
+    error_rate: float | None
+    p50_ms: float | None
+    p99_ms: float | None
 
 
 class CallEdge(CallRates):
     """The calls from one service to another.
 
     If the calling node hosts exactly one service, the caller is identified by that service's name.
-    Otherwise, the node name is used.
+    Otherwise, the node name is used, without the suffix that tells workers apart.
     """
 
     source: str = field(name="from")
     to: str
 
 
-def rates_of(series: CallSeries) -> tuple[float, float, float, float]:
+def rates_of(series: CallSeries) -> tuple[float | None, float | None, float | None, float | None]:
     """Return the values of the `CallRates` fields for a call series."""
     return series.rate, series.error_rate, series.quantile(0.5), series.quantile(0.99)
 
@@ -65,18 +68,10 @@ class TrafficSummary:
     """Cluster-wide call statistics for one period, grouped by service, endpoint and caller.
 
     Args:
-        callers: Maps each node name to the service that its outgoing calls are attributed to.
         is_live: If true, include only the two newest data points, the last of which is incomplete.
     """
 
-    def __init__(
-        self,
-        reports: TrafficHistory,
-        period: int,
-        callers: Mapping[str, str],
-        *,
-        is_live: bool = False,
-    ) -> None:
+    def __init__(self, reports: TrafficHistory, period: int, *, is_live: bool = False) -> None:
         from microos.discovery._record import is_internal
         from microos.metrics._traffic import ClusterTraffic, service_of
 
@@ -84,9 +79,9 @@ class TrafficSummary:
             service = service_of(name) if kind == "rpc" else ""
             return service if service and not is_internal(service) else None
 
-        def edge(node: str, kind: str, name: str) -> tuple[str, str] | None:
+        def edge(caller: str, kind: str, name: str) -> tuple[str, str] | None:
             service = callee(kind, name)
-            return (callers.get(node, node), service) if service else None
+            return (caller, service) if service else None
 
         def instance(node: str, kind: str, name: str) -> tuple[str, str] | None:
             service, _, target = name.partition("@")
@@ -145,12 +140,7 @@ class _TrafficCache:
             fetched, summary = self._summaries.get(view.period, (-inf, None))
             if summary is None or caller.clock.now() - fetched > MAX_AGE:
                 fetched, reports = caller.clock.now(), await view.node.history.read(view.period)
-                callers = {
-                    name: served[0].service
-                    for name, served in view.served.items()
-                    if len(served) == 1
-                }
-                summary = await to_thread.run_sync(TrafficSummary, reports, view.period, callers)
+                summary = await to_thread.run_sync(TrafficSummary, reports, view.period)
                 self._summaries[view.period] = fetched, summary
                 known = self.last_reports | reports.nodes
                 self.last_reports = {name: known[name] for name in view.states if name in known}
@@ -239,6 +229,6 @@ def milliseconds(seconds: float) -> int:
     return int(1000 * seconds)
 
 
-def repeat_points(points: Sequence[float]) -> list[float]:
+def repeat_points(points: Sequence[float | None]) -> list[float | None]:
     """Repeat each of a period's 30 data points to produce the 60 points that a chart expects."""
     return [point for point in points for _ in range(2)]

@@ -46,8 +46,6 @@ class TopColumn(NamedTuple):
 
 
 def _format_latency(milliseconds: float) -> str:
-    if not milliseconds:
-        return "-"
     return f"{milliseconds:.3g} ms" if milliseconds < 999.5 else f"{milliseconds / 1000:.3g} s"
 
 
@@ -98,7 +96,7 @@ def fetch_statistics(target: CommandTarget) -> dict[str, Any]:
         members = client.call("members")
         known = [each["service"] for each in client.call("services")]
         reports = msgspec.convert(client.call("history"), TrafficHistory)
-    traffic = TrafficSummary(reports, PERIODS[0], {}, is_live=True)
+    traffic = TrafficSummary(reports, PERIODS[0], is_live=True)
     services, nodes = dict.fromkeys([*known, *traffic.services]), []
     for member in members:
         row = {"name": member["name"], "state": member["state"]}
@@ -160,7 +158,7 @@ def _sorted(rows: Sequence[Row], column: int) -> list[Row]:
     if not column:
         return by_name
     field = CALLS[column - 1].field
-    return sorted(by_name, key=lambda row: row[field], reverse=True)
+    return sorted(by_name, key=lambda row: row[field] or 0.0, reverse=True)
 
 
 def _table(
@@ -170,7 +168,10 @@ def _table(
     texts = [
         [
             column.heading,
-            *(column.write(row[column.field]) if column.field in row else "-" for row in rows),
+            *(
+                "-" if row.get(column.field) is None else column.write(row[column.field])
+                for row in rows
+            ),
         ]
         for column in columns
     ]

@@ -287,7 +287,9 @@ class Node(Handle):
             kernel, lambda: self.kv, settings.trace, kernel.name, "".join(names[:1])
         )
         self.logs = Logs(kernel, kernel.name, self.discovery, self.config)
-        self.history = History(kernel, self.statistics)
+        self.history = History(
+            kernel, self.statistics, lambda: self.kv, lambda: self.discovery._own
+        )
         self.monitor = Monitor(
             kernel,
             kernel.name,

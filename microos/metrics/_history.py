@@ -3,18 +3,21 @@
     every 10 s   durations, CPU time ─▶ a 10 s point
     later        3 points of 10 s ─▶ 30 s, 4 of these ─▶ 2 min, 6 ─▶ 12 min, 4 ─▶ 48 min
 
-Each node keeps the last 30 data points at each resolution. The history is held in memory, so it is
-lost on restart. It uses less than 2 MB on a node that calls 50 endpoints, and 30 kB on an idle
-node.
+Each node keeps the last 30 data points at each resolution. That takes less than 2 MB on a node that
+calls 50 endpoints, and 30 kB on an idle node. After each sample, and once more at shutdown, a node
+also sends its new outgoing calls to the archive (`_archive.py`), where they outlive it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, get_args
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.handle import Handle
 from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.calls.incoming import IncomingCall
@@ -25,18 +28,29 @@ from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.process_metrics import cpu_time, memory, microos_version
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._record import is_internal
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
+from microos.gossip.members import GossipMember
 from microos.metrics._traffic import (
+    ARCHIVED_KINDS,
+    LENGTHS,
     PERIODS,
     POINTS,
     SAMPLE_INTERVAL,
+    STORE,
+    CallerBatches,
+    CallKind,
     CallStatistics,
+    HistoryBatch,
     HistoryPoint,
     NodeTraffic,
     TrafficHistory,
     decode_point,
     service_of,
+    start_of,
 )
+
+if TYPE_CHECKING:
+    from microos.kv._kv import Kv
 
 HISTORY = "microos.history"
 """The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
@@ -47,14 +61,14 @@ NAMES_MAX = 200
 Calls to any additional endpoints are aggregated into a single entry.
 """
 
-KINDS = ("rpc", "attempt", "handler", "kv", "commit")
+KINDS: tuple[CallKind, ...] = get_args(CallKind)
 """The kinds of operation to sample, each from its `microos_KIND_duration_seconds` histogram."""
 
-LENGTHS = tuple(period // POINTS for period in PERIODS)
-"""The interval that one data point covers at each resolution, in seconds.
+STORE_TIMEOUT = 2.0
+"""Seconds to wait for a member to archive a batch, and the limit for all attempts at shutdown."""
 
-Each interval is a multiple of the previous one.
-"""
+STORE_ATTEMPTS = 3
+"""The number of members to try before waiting for the next sample."""
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -63,6 +77,8 @@ class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
     period: int
     is_live: bool = False
     """Whether to return only the two most recent points."""
+    archivist: str = ""
+    """The ID of the member that should add the archive to its report."""
 
 
 _decode_query: Decoder[HistoryQuery] = Decoder(HistoryQuery)
@@ -82,7 +98,7 @@ class PointStore:
 
     def point_at(self, time: float) -> HistoryPoint:
         """Return the data point that covers the Unix time `time`, finalizing the previous point."""
-        begin = _start_of(time, LENGTHS[0])
+        begin = start_of(time, LENGTHS[0])
         if begin != self._begin:
             self._complete[0][self._begin] = msgspec.msgpack.encode(self._newest)
             self._begin, self._newest = begin, HistoryPoint()
@@ -98,12 +114,15 @@ class PointStore:
         for short, long, length in zip(
             self._complete, self._complete[1:], LENGTHS[1:], strict=False
         ):
-            for begin in {_start_of(b, length): None for b in short}:
+            for begin in {start_of(b, length): None for b in short}:
                 if begin + length <= self._begin and begin not in long:
                     merged = HistoryPoint()
                     for each, point in short.items():
-                        if _start_of(each, length) == begin:
+                        if start_of(each, length) == begin:
                             merged.add(decode_point(point))
+                    attempts = merged.calls.get("attempt", {})
+                    for name in list(attempts)[:-NAMES_MAX]:  # Recycled workers have new names.
+                        del attempts[name]
                     long[begin] = msgspec.msgpack.encode(merged)
 
     def read(self, query: HistoryQuery) -> list[tuple[int, bytes]]:
@@ -115,19 +134,15 @@ class PointStore:
         after = self._begin - LENGTHS[0] if query.is_live else 0
         for number in range(PERIODS.index(query.period), -1, -1):
             found += [(b, point) for b, point in self._complete[number].items() if b >= after]
-            after = max(after, _start_of(self._begin, LENGTHS[number]))
+            after = max(after, start_of(self._begin, LENGTHS[number]))
         return [*found, (self._begin, msgspec.msgpack.encode(self._newest))]
-
-
-def _start_of(time: float, length: int) -> int:
-    """Round `time` down to the start of its `length`-second interval."""
-    return int(time // length) * length
 
 
 class History(Handle):
     """The cluster's call statistics over the last 24 hours, available as `node.history`.
 
-    These statistics are the data source for `microos top` and the web console's charts.
+    These statistics are the data source for `microos top` and the web console's charts. They
+    include the calls of processes that have exited.
 
     Example:
         >>> reports = await node.history.read(period=3600)
@@ -135,7 +150,13 @@ class History(Handle):
         True
     """
 
-    def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        statistics: Callable[[], NodeStatistics],
+        kv: Callable[[], Kv],
+        services: Callable[[], Collection[str]],
+    ) -> None:
         """Don't instantiate this class; use `node.history`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -143,12 +164,29 @@ class History(Handle):
         self._points = PointStore()
         self._names: dict[str, None] = {}
         """The names of the outgoing endpoints that are tracked individually."""
+        self._services = services
+        """Returns the names of this node's services."""
+        self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
+        self._sent = self._archived = 0
+        """The numbers of the last batches that were sent, and that were acknowledged."""
         self._cpu = 0.0
         self._started = self._sampled = self._clock.now()
         self._query = ClusterQuery[NodeTraffic](
-            kernel, HISTORY, self._handle_request, NodeTraffic, "history", "microos:node:read"
+            kernel,
+            HISTORY,
+            self._handle_request,
+            NodeTraffic,
+            "history",
+            "microos:node:read",
+            attribute=self._attribute,
         )
+        self._archive = None
+        if not kernel.settings.client:
+            from microos.metrics._archive import HistoryArchive
+
+            self._archive = HistoryArchive(kernel, kv)
         kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._leave)
 
     async def read(
         self, period: int = 300, *, is_live: bool = False, timeout: float = 0.8
@@ -169,7 +207,10 @@ class History(Handle):
         """
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
-        query = encode(HistoryQuery(period, is_live))
+        kernel = self._kernel
+        members = [kernel.log.followed, *kernel.members.with_log()]
+        archivist = kernel.node_id if self._archive else next(filter(None, members), "")
+        query = encode(HistoryQuery(period, is_live, archivist))
         reports, missing = await self._query.ask(query, timeout)
         return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)
 
@@ -180,12 +221,58 @@ class History(Handle):
             left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
             await self._clock.sleep_until(self._clock.now() + left)
             self._sample()
+            await self._store()
+
+    async def _leave(self) -> None:
+        self._sample()
+        if self._has_news() and self._kernel.members.with_log():
+            deadline = self._clock.now() + STORE_TIMEOUT
+            with self._kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
+                await self._store(STORE_TIMEOUT / 2)
+
+    def _has_news(self) -> bool:
+        return bool(self._batches) and self._batches[-1].number > self._archived
+
+    async def _store(self, timeout: float = STORE_TIMEOUT) -> None:
+        """Send the unacknowledged batches to the archive. Those that fail are resent later."""
+        if not self._has_news():
+            return
+        last = self._sent = self._batches[-1].number
+        body = encode_in_order(self._batches_after(self._archived))
+        for node_id in sorted(self._kernel.members.adverts.with_log())[:STORE_ATTEMPTS]:
+            with suppress(MicroosError):
+                await self._kernel.calls.attempt(node_id, STORE, body, self._clock.now() + timeout)
+                self._archived = max(self._archived, last)
+                # Keep the last two, because a reader may have fetched the archive a moment ago.
+                while self._batches[0].number < last - 1:
+                    self._batches.popleft()
+                return
+
+    def _batches_after(self, number: int) -> CallerBatches:
+        services = [name for name in self._services() if not is_internal(name)]
+        return CallerBatches(
+            self._kernel.name,
+            self._kernel.local.boot,
+            services[0] if len(services) == 1 else "",
+            [batch for batch in self._batches if batch.number > number],
+        )
+
+    def _add_to_batch(self, start: int, sample: HistoryPoint) -> None:
+        calls = {kind: sample.calls[kind] for kind in ARCHIVED_KINDS if kind in sample.calls}
+        if calls.keys() <= {"commit"}:  # Even an idle node commits now and then.
+            return
+        newest = self._batches[-1] if self._batches else HistoryBatch(0, start, sample)
+        if newest.number <= self._sent or newest.start != start:
+            if len(self._batches) == POINTS and self._batches[0].number > self._archived:
+                self._kernel.runtime.counters["history.lost"] += 1
+            self._batches.append(HistoryBatch(newest.number + 1, start, HistoryPoint()))
+        self._batches[-1].point.add(HistoryPoint(calls))
 
     def _sample(self) -> None:
         """Record the activity since the last sample. This takes about 1 ms per 50 endpoints."""
         now, used = self._clock.now(), cpu_time()
-        point = self._points.point_at(self._clock.wall() - (now - self._sampled) / 2)
-        point.cpu += used - self._cpu
+        time = self._clock.wall() - (now - self._sampled) / 2
+        point = HistoryPoint(cpu=used - self._cpu)
         self._sampled, self._cpu = now, used
         for kind in KINDS:
             durations = self._kernel.telemetry.metrics._find(f"microos_{kind}_duration_seconds")
@@ -204,6 +291,8 @@ class History(Handle):
                 # Recycled workers have new names, and would soon exhaust the cardinality limit.
                 known = {OVERFLOW, *(member.name for member in self._kernel.members.all())}
                 durations.prune(lambda labels, known=known: labels[1] not in known)
+        self._points.point_at(time).add(point)
+        self._add_to_batch(start_of(time, LENGTHS[0]), point)
 
     def _name_of(self, kind: str, name: str) -> str:
         """Return the name under which calls are counted."""
@@ -219,6 +308,10 @@ class History(Handle):
         query = _decode_query(call.body)
         if query.period not in PERIODS:
             raise RejectedError(f"period must be one of {PERIODS}, got {query.period}")
+        archive = None
+        if self._archive is not None and query.archivist == self._kernel.node_id:
+            timeout = (call.deadline - self._clock.now()) / 2
+            archive = await self._archive.read(query.period, is_live=query.is_live, timeout=timeout)
         self._sample()
         running = self._kernel.calls.handlers.running_by_service()
         report = NodeTraffic(
@@ -228,5 +321,11 @@ class History(Handle):
             applied=self._statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},
             points=self._points.read(query),
+            latest=self._batches_after(0),
+            archive=archive,
         )
-        return encode(report)
+        return encode_in_order(report)
+
+    def _attribute(self, report: NodeTraffic, client: GossipMember) -> NodeTraffic:
+        latest = report.latest.attributed(client, self._kernel.members.may_announce)
+        return msgspec.structs.replace(report, latest=latest, archive=None)

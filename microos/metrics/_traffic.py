@@ -1,23 +1,28 @@
 """Aggregates the nodes' history reports into cluster-wide call statistics.
 
-    Report from each node ─▶ ClusterTraffic ─▶ CallSeries per service, endpoint or pair of them
-      30 points                                  30 points, with rate, errors and quantiles
+    report from each node ─┬▶ ClusterTraffic ─▶ CallSeries per service, endpoint or pair of them
+    archive of all callers ┘                      30 points, with rate, errors and quantiles
 
 Nodes send their data points in encoded form. The CLI and the HTTP application decode and aggregate
 the points outside the node's thread, so that this work doesn't block the node's event loop.
+
+A value that wasn't measured is None, never 0.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+import re
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import cached_property
-from typing import TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
 from microos._base.codec import Decoder
+from microos._base.types import NodeId
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR
+from microos.gossip.members import GossipMember
 
 SAMPLE_INTERVAL = 10.0
 """Seconds between samples of a node's metrics."""
@@ -28,17 +33,37 @@ POINTS = 30
 PERIODS = (300, 900, 3600, 21600, 86400)
 """The supported time windows, in seconds. Their resolutions range from 10 s to 48 min."""
 
+LENGTHS = tuple(period // POINTS for period in PERIODS)
+"""The interval that one data point covers at each resolution, in seconds.
+
+Each interval is a multiple of the previous one.
+"""
+
+ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "kv", "commit")
+"""The kinds of call that are measured by the caller, and kept after it exits (`_archive.py`)."""
+
+STORE = "microos.history.store"
+"""The internal endpoint on which a member adds `CallerBatches` to the archive."""
+
+BATCH_AGE_MAX = 300
+"""Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
+
 K = TypeVar("K", bound=Hashable)
+
+CallKind = Literal["rpc", "attempt", "handler", "kv", "commit"]
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Name = Annotated[str, msgspec.Meta(max_length=1024)]
 
 
 class CallStatistics(msgspec.Struct, array_like=True):
     """The error count and latency distribution of a set of completed calls."""
 
-    errors: int = 0
+    errors: _Count = 0
     """The number of calls that failed, as defined in `_telemetry/durations.py`."""
     durations: Distribution = msgspec.field(default_factory=lambda: Distribution(factor=FACTOR))
     """The latencies of all calls, including failed ones, in seconds."""
-    rejections: int = 0
+    rejections: _Count = 0
 
     def add(self, other: CallStatistics) -> None:
         """Merge `other` into these statistics."""
@@ -54,7 +79,7 @@ class CallStatistics(msgspec.Struct, array_like=True):
 class HistoryPoint(msgspec.Struct, array_like=True):
     """One process's activity during one time interval."""
 
-    calls: dict[str, dict[str, CallStatistics]] = {}
+    calls: dict[CallKind, dict[str, CallStatistics]] = {}
     """Call statistics, keyed by kind and then by name:
 
     | kind | name |
@@ -72,11 +97,67 @@ class HistoryPoint(msgspec.Struct, array_like=True):
         for kind, names in other.calls.items():
             own = self.calls.setdefault(kind, {})
             for name, calls in names.items():
-                own.setdefault(name, CallStatistics()).add(calls)
+                # Keep the most recently used names last, where trimming spares them.
+                own[name] = own.pop(name, None) or CallStatistics()
+                own[name].add(calls)
         self.cpu += other.cpu
 
 
+class HistoryBatch(msgspec.Struct, array_like=True):
+    """Calls from one 10 s interval, on their way to the archive."""
+
+    number: _Count
+    """The position among the process's batches, starting at 1."""
+    start: int
+    """The start of the interval, as Unix time."""
+    point: HistoryPoint
+
+    def is_timely(self, now: float) -> bool:
+        return abs(now - self.start) < BATCH_AGE_MAX
+
+
+class CallerBatches(msgspec.Struct, frozen=True, array_like=True):
+    """One process's latest batches, oldest first."""
+
+    node: _Name = ""
+    boot: int = 0
+    service: _Name = ""
+    """The process's service, or an empty string unless it hosts exactly one."""
+    batches: list[HistoryBatch] = []
+
+    @property
+    def process(self) -> str:
+        return f"{self.node}/{self.boot:x}"
+
+    @property
+    def caller(self) -> str:
+        """The name that calls are attributed to, which workers and their successors share."""
+        return self.service or re.sub(r"(-[0-9a-f]{8}){1,2}$", "", self.node)
+
+    def attributed(
+        self, client: GossipMember, may_announce: Callable[[NodeId, str], bool]
+    ) -> CallerBatches:
+        """Replace what an untrusted client claims to be with what it is."""
+        service = self.service if may_announce(client.node_id, self.service) else ""
+        return CallerBatches(client.name, client.boot, service, self.batches)
+
+
+class ArchivedPoint(msgspec.Struct, array_like=True):
+    """The calls that all processes made during one time interval."""
+
+    since: int
+    """The start of the earliest batch, as Unix time."""
+    callers: dict[str, HistoryPoint] = {}
+    """The calls, keyed by `CallerBatches.caller`."""
+    merged: dict[str, tuple[int, int]] = {}
+    """The number and start of the last batch from each recent `CallerBatches.process`."""
+
+    def contains(self, sender: CallerBatches, batch: HistoryBatch) -> bool:
+        return batch.number <= self.merged.get(sender.process, (0, 0))[0]
+
+
 decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
+decode_archived: Decoder[ArchivedPoint] = Decoder(ArchivedPoint)
 
 
 class NodeTraffic(msgspec.Struct, frozen=True):
@@ -100,6 +181,13 @@ class NodeTraffic(msgspec.Struct, frozen=True):
     """The number of handlers currently running, keyed by service name."""
     points: list[tuple[int, bytes]]
     """(Unix start time, encoded data point) pairs. Recent points may cover shorter intervals."""
+    latest: CallerBatches = msgspec.field(default_factory=CallerBatches)
+    """The node's latest calls, which the archive may not contain yet."""
+    archive: dict[int, bytes] | None = None
+    """The encoded calls of all processes, including those that have exited, by Unix start time.
+
+    Only one member's report has them, and only if that member could read the KV store.
+    """
 
 
 class TrafficHistory(msgspec.Struct, frozen=True):
@@ -125,7 +213,7 @@ class CallSeries:
     """A time series of call statistics.
 
     Args:
-        seconds: The interval that each data point covers, in seconds.
+        seconds: The time that each data point covers, or 0 if nothing is known about its interval.
     """
 
     def __init__(self, seconds: list[float]) -> None:
@@ -148,31 +236,42 @@ class CallSeries:
         return recent
 
     @property
-    def rate(self) -> float:
+    def rate(self) -> float | None:
         """Calls per second."""
         return _ratio(self.total.count, sum(self._seconds))
 
     @property
-    def error_rate(self) -> float:
+    def error_rate(self) -> float | None:
         """The fraction of calls that failed, from 0 to 1."""
         return _ratio(self.total.errors, self.total.count)
 
-    def quantile(self, fraction: float) -> float:
+    def quantile(self, fraction: float) -> float | None:
         """Return a latency quantile over the whole period, in milliseconds."""
         return _milliseconds(self.total, fraction)
 
-    def rates(self) -> list[float]:
+    def rates(self) -> list[float | None]:
         """Return the calls per second at each point."""
         pairs = zip(self.points, self._seconds, strict=True)
         return [_ratio(point.count, seconds) for point, seconds in pairs]
 
-    def error_rates(self) -> list[float]:
+    def error_rates(self) -> list[float | None]:
         """Return the error rate at each point."""
         return [_ratio(point.errors, point.count) for point in self.points]
 
-    def quantiles(self, fraction: float) -> list[float]:
+    def quantiles(self, fraction: float) -> list[float | None]:
         """Return a latency quantile at each point, in milliseconds."""
         return [_milliseconds(point, fraction) for point in self.points]
+
+
+_SourcedCalls = tuple[str, CallKind, str, CallStatistics]
+
+
+def _of_kind(kind: CallKind, points: Iterable[tuple[str, HistoryPoint]]) -> list[_SourcedCalls]:
+    return [
+        (source, kind, name, calls)
+        for source, point in points
+        for name, calls in point.calls.get(kind, {}).items()
+    ]
 
 
 class ClusterTraffic:
@@ -187,29 +286,71 @@ class ClusterTraffic:
     """
 
     def __init__(self, reports: TrafficHistory, period: int, *, is_live: bool = False) -> None:
-        length = period / POINTS
+        length = period // POINTS
         last = int((reports.time - (0.0 if is_live else SAMPLE_INTERVAL)) // length)
         first = last - (1 if is_live else POINTS - 1)
-        started = reports.time - max((node.uptime for node in reports.nodes.values()), default=0.0)
-        self._seconds = [
-            max(0.0, min(reports.time, (number + 1) * length) - max(started, number * length))
-            for number in range(first, last + 1)
-        ]
+        self._now, self._length = reports.time, length
+        self._numbers = range(first, last + 1)
+        self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
         self._points: dict[str, list[HistoryPoint]] = {}
         for name, node in reports.nodes.items():
-            points = self._points[name] = [HistoryPoint() for _ in self._seconds]
+            points = self._points[name] = [HistoryPoint() for _ in self._numbers]
             for begin, point in node.points:
-                position = int(begin // length) - first
-                if 0 <= position < len(points):
-                    points[position].add(decode_point(point))
+                if begin // length in self._numbers:
+                    points[begin // length - first].add(decode_point(point))
+        archives = (node.archive for node in reports.nodes.values() if node.archive is not None)
+        archive = next(archives, None)
+        archived = {start // length: decode_archived(p) for start, p in (archive or {}).items()}
+        self._calls = [
+            list(self._calls_at(number, archived.get(number, ArchivedPoint(0)), reports))
+            for number in self._numbers
+        ]
+        started = min(self._started.values(), default=reports.time)
+        # The archive may reach back further than any running process.
+        since = [p.since for p in archived.values() if p.since + SAMPLE_INTERVAL <= started]
+        self._seconds = self._seconds_after(min([started, *since]))
+        if archive is None:  # An interval that looks idle may belong to callers that have exited.
+            pairs = zip(self._seconds, self._calls, strict=True)
+            self._seconds = [seconds if calls else 0.0 for seconds, calls in pairs]
+
+    def _seconds_after(self, started: float) -> list[float]:
+        """Return how many seconds of each point lie between `started` and now."""
+        return [
+            max(0.0, min(self._now, (n + 1) * self._length) - max(started, n * self._length))
+            for n in self._numbers
+        ]
+
+    def _calls_at(
+        self, number: int, archived: ArchivedPoint, reports: TrafficHistory
+    ) -> Iterator[_SourcedCalls]:
+        """Yield each call of one interval exactly once."""
+        own = {name: points[number - self._numbers.start] for name, points in self._points.items()}
+        yield from _of_kind("handler", own.items())
+        running = [(reports.nodes[name].latest.caller or name, own[name]) for name in own]
+        everyone = list(archived.callers.items())
+        for sender in (node.latest for node in reports.nodes.values()):
+            everyone += [
+                (sender.caller, batch.point)
+                for batch in sender.batches
+                if batch.start // self._length == number
+                and batch.is_timely(self._now)
+                and not archived.contains(sender, batch)
+            ]
+        for kind in ARCHIVED_KINDS:
+            # The running processes know more only if the archive is unavailable or has lost data.
+            yield from max(
+                _of_kind(kind, everyone),
+                _of_kind(kind, running),
+                key=lambda found: sum(calls.count for *_, calls in found),
+            )
 
     def group_by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
         """Group the calls by a key, and return one series per group.
 
         Args:
-            key: A function that takes a node name, a call kind and a call name (see
-                `HistoryPoint.calls`) and returns the group key. If the function returns None, the
-                call is skipped.
+            key: A function that takes a source, a call kind and a call name (see
+                `HistoryPoint.calls`) and returns the group key, or None to skip the call. The
+                source is the node name for handlers, and otherwise `CallerBatches.caller`.
         """
         found: dict[K, CallSeries] = {}
         for node, position, kind, name, calls in self._all():
@@ -230,17 +371,20 @@ class ClusterTraffic:
         """Return an empty series."""
         return CallSeries(self._seconds)
 
-    def cpu(self, node: str) -> list[float]:
+    def cpu(self, node: str) -> list[float | None]:
         """Return a node's CPU usage at each point, as a fraction of one core."""
-        pairs = zip(self._points.get(node, ()), self._seconds, strict=False)
-        return [min(1.0, _ratio(point.cpu, seconds)) for point, seconds in pairs]
+        pairs = zip(self._points[node], self._seconds_after(self._started[node]), strict=True)
+        return [_ratio(min(point.cpu, seconds), seconds) for point, seconds in pairs]
 
     def _all(self) -> Iterator[tuple[str, int, str, str, CallStatistics]]:
-        for node, points in self._points.items():
-            for position, point in enumerate(points):
-                for kind, names in point.calls.items():
-                    for name, calls in names.items():
-                        yield node, position, kind, name, calls
+        for position, found in enumerate(self._calls):
+            for source, kind, name, calls in found:
+                yield source, position, kind, name, calls
+
+
+def start_of(time: float, length: int) -> int:
+    """Round `time` down to the start of its `length`-second interval."""
+    return int(time // length) * length
 
 
 def service_of(endpoint: str) -> str:
@@ -248,9 +392,9 @@ def service_of(endpoint: str) -> str:
     return endpoint.rpartition(".")[0]
 
 
-def _ratio(part: float, whole: float) -> float:
-    return part / whole if whole else 0.0
+def _ratio(part: float, whole: float) -> float | None:
+    return part / whole if whole else None
 
 
-def _milliseconds(calls: CallStatistics, fraction: float) -> float:
-    return 1000.0 * calls.durations.quantile(fraction)
+def _milliseconds(calls: CallStatistics, fraction: float) -> float | None:
+    return 1000.0 * calls.durations.quantile(fraction) if calls.count else None

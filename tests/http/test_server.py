@@ -188,9 +188,9 @@ def test_the_application_can_be_mounted_and_shows_all_metrics() -> None:
     assert found["books_sold_total",] == 3
     for side in ("rpc", "handler"):
         counted = f"microos_{side}_duration_seconds_count"
-        assert found[counted, "shop.price", "ok"] == 1
-        assert found[counted, "shop.price", "RemoteError"] == 1
-    assert found["microos_kv_duration_seconds_count", "ok"] == 1
+        assert found[counted, "shop.price", "ok", ""] == 1
+        assert found[counted, "shop.price", "failed", "RemoteError"] == 1
+    assert found["microos_kv_duration_seconds_count", "ok", ""] == 1
     assert found["microos_members", "alive"] == 1
     assert found["microos_queue_length", "portal.requests"] >= 0
 

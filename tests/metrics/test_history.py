@@ -2,29 +2,43 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from microos._admin.cluster_view import TrafficSummary
+from microos._base.codec import encode_in_order
 from microos._cluster.kernel import Kernel
+from microos._node.node import Node
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR, SpanDurations
 from microos._telemetry.metric_registry import Registry
 from microos.errors import ConflictError, RejectedError, RemoteError
-from microos.metrics._history import KINDS, LENGTHS, NAMES_MAX, History, HistoryQuery, PointStore
+from microos.metrics._archive import POINT_BYTES, _merge
+from microos.metrics._history import KINDS, NAMES_MAX, History, HistoryQuery, PointStore
 from microos.metrics._traffic import (
+    LENGTHS,
     PERIODS,
     POINTS,
+    STORE,
+    CallerBatches,
     CallStatistics,
     ClusterTraffic,
+    HistoryBatch,
+    HistoryPoint,
     NodeTraffic,
     TrafficHistory,
+    decode_archived,
     service_of,
 )
+from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, ONCE, Work, fail_unavailable, hang
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -57,13 +71,14 @@ class Recorded:
             for kind in KINDS
         }
         kernel = SimpleNamespace(
-            runtime=SimpleNamespace(clock=self.clock),
+            runtime=SimpleNamespace(clock=self.clock, counters=Counter()),
             telemetry=SimpleNamespace(metrics=registry),
             settings=SimpleNamespace(client=True),
             calls=SimpleNamespace(serve=lambda name, handler: None),
             tasks=SimpleNamespace(on_start=lambda task: None),
+            shutdown=SimpleNamespace(on_leave=lambda task: None),
         )
-        self.history = History(cast(Kernel, kernel), cast(Any, None))
+        self.history = History(cast(Kernel, kernel), cast(Any, None), cast(Any, None), ())
 
     def call(
         self, endpoint: str, error: BaseException | None = None, duration: float = 0.01
@@ -73,7 +88,7 @@ class Recorded:
     def traffic(self, period: int, *, is_live: bool = False) -> ClusterTraffic:
         self.history._sample()
         points = self.history._points.read(HistoryQuery(period, is_live))
-        report = NodeTraffic("1", 1e9, 0, 0, {}, points)
+        report = NodeTraffic("1", 1e9, 0, 0, {}, points, archive={})
         return ClusterTraffic(
             TrafficHistory(self.clock.time, 0.0, {"a": report}, ()), period, is_live=is_live
         )
@@ -195,7 +210,7 @@ def test_every_node_aggregates_the_cluster_and_lists_unresponsive_nodes() -> Non
             )
             assert {name: calls.total.count for name, calls in callers.items()} == {
                 cluster[0].name: 40,
-                cluster[1].name: 20,
+                "work": 20,
             }
             handled = traffic.group_by(lambda node, kind, name: node if name == "work" else None)
             assert sum(calls.total.count for calls in handled.values()) == 60
@@ -246,7 +261,7 @@ def test_only_calls_that_fail_in_the_end_are_errors() -> None:
                 await node.call(ONCE, 2)
         await cluster.sleep(10.0)
 
-        traffic = TrafficSummary(await cluster[2].history.read(), 300, {})
+        traffic = TrafficSummary(await cluster[2].history.read(), 300)
         total = traffic.services["work"].total
         assert (total.count, total.rejections, total.errors) == (successes + 3, 2, 1)
         once, again = map((await node.metrics.calls("work")).endpoints.get, (ONCE.name, AGAIN.name))
@@ -275,10 +290,128 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
                 nursery.start_soon(cluster[0].call, ONCE, number)
         await cluster.sleep(10.0)
 
-        traffic = TrafficSummary(await cluster[2].history.read(), 300, {})
+        traffic = TrafficSummary(await cluster[2].history.read(), 300)
         assert traffic.instances["work", "n1"].recent.durations.quantile(0.5) > 0.7
         assert traffic.instances["work", "n2"].recent.durations.quantile(0.5) < 0.1
         assert traffic.handlers["work", "n1"].recent.durations.quantile(0.5) < 0.1
 
     work = Work(1, 2)
     run_cluster(scenario, 3, seed=1, services=work)
+
+
+def test_what_was_not_measured_is_none() -> None:
+    node = Recorded()
+    node.call("shop.price")
+    for _ in range(3):
+        node.clock.time += 10.0
+        node.history._sample()
+    report = NodeTraffic("1", 30.0, 0, 0, {}, node.history._points.read(HistoryQuery(300)))
+
+    def traffic(archive: dict[int, bytes] | None) -> ClusterTraffic:
+        nodes = {"a": replace(report, archive=archive), "b": replace(report, uptime=10, points=[])}
+        return ClusterTraffic(TrafficHistory(node.clock.time, 0.0, nodes, ()), 300)
+
+    calls = traffic({}).of_kind("rpc")
+    assert calls.rates() == [*[None] * 27, 0.1, 0.0, 0.0]
+    assert calls.error_rates() == [*[None] * 27, 0.0, None, None]
+    assert calls.quantiles(0.5) == [*[None] * 27, pytest.approx(10, rel=0.06), None, None]
+    assert traffic({}).cpu("b") == [*[None] * 29, 0.0]
+    # Without the archive, nobody knows whether callers that have since exited made calls.
+    assert traffic(None).of_kind("rpc").rates()[-3:] == [0.1, None, None]
+
+
+async def counted(node: Node) -> set[tuple[int, int]]:
+    """Return the numbers of calls and errors that the node reports at each resolution."""
+    await trio.sleep(10.0)  # The current interval isn't shown.
+    found = set()
+    for period in PERIODS[1:]:
+        total = TrafficSummary(await node.history.read(period), period).of_service("work").total
+        found.add((total.count, total.errors))
+    return found
+
+
+@pytest.mark.sim
+@pytest.mark.seeds(1)
+@pytest.mark.parametrize("is_client", [True, False])
+def test_calls_outlive_their_callers_and_count_once(seed: int, *, is_client: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await work.wait_until_known(cluster)
+        await cluster.stop(3)
+        made = 0
+
+        async def call() -> None:
+            nonlocal made
+            ring = replace(cluster.settings.ring, participate=not is_client)
+            cluster.start(3, client=is_client, ring=ring, **{"data_dir": None} if is_client else {})
+            await cluster.wait_until(lambda: is_ready(cluster, 3), 30.0, "the caller was ready")
+            for _ in range(3):
+                made += 1
+                with pytest.raises(RemoteError):
+                    await cluster[3].call(ONCE, 0)
+                await cluster.sleep(0.5)
+
+        for _ in range(4):
+            await call()
+            await cluster.stop(3)
+        assert await counted(cluster[0]) == {(made, made)}
+
+        await call()
+        assert await counted(cluster[3]) == {(made, made)}
+        cluster[3].history._archived = 0  # As if the acknowledgement had been lost.
+        assert await counted(cluster[2]) == {(made, made)}
+        await cluster.sleep(1.0)
+        cluster.crash(3)
+        assert await counted(cluster[1]) == {(made, made)}
+
+        for number in range(3):
+            await cluster.stop(number)
+            cluster.restart(number)
+            await cluster.wait_until(partial(is_ready, cluster, number), 30.0, "it was ready")
+        assert await counted(cluster[0]) == {(made, made)}
+
+    work = Work(1)
+    work.behavior[1] = crash
+    run_cluster(scenario, 4, seed=seed, services=work)
+
+
+@pytest.mark.sim
+def test_an_untrusted_client_archives_calls_only_under_its_own_name() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1, "web")
+        member, kernel = cluster[0], cluster[1]._kernel
+        await cluster[1].call(ONCE, 0)
+        await member.call(ONCE, 1)
+        await member.auth.accounts.create("root", scopes=["microos:admin"])
+        await member.auth.policy.set_mode("enforce")
+        await cluster.sleep(11.0)
+        sent = cluster[1].history._batches_after(0)
+        batches = [replace(sent.batches[0], number=1000)]
+        forged = CallerBatches(member.name, member._kernel.local.boot, "work", batches)
+        deadline = kernel.runtime.clock.now() + 5.0
+        await kernel.calls.attempt(member._kernel.node_id, STORE, encode_in_order(forged), deadline)
+        await cluster.stop(1)
+        await cluster.sleep(20.0)
+
+        edges = TrafficSummary(await member.history.read(), 300).edges
+        rates = {edge.source: edge.rate or 0.0 for edge in edges}
+        assert rates == {sent.caller: pytest.approx(2 * rates["work"]), "work": rates["work"]}
+
+    run_cluster(scenario, 2, settings=SETTINGS, services=Work(0), first=0)
+
+
+def test_recycled_workers_do_not_grow_the_archive() -> None:
+    stored, length = b"", LENGTHS[-1]
+    for now in range(0, length, 120):
+        requests = []
+        for worker in range(now, now + 120):
+            calls = CallStatistics(1, Distribution(dict.fromkeys(range(-70, -25), 1), FACTOR))
+            point = HistoryPoint({"rpc": {"shop.buy": calls}, "attempt": {f"shop@{worker}": calls}})
+            batches = [HistoryBatch(1, now, point)]
+            requests.append(CallerBatches(f"web-{worker:08x}", worker, "", batches))
+        stored = _merge(requests * 2, 0, length, now, stored)
+
+    archived = decode_archived(stored)
+    assert len(stored) < POINT_BYTES + 20_000
+    assert archived.callers["web"].calls["rpc"]["shop.buy"].errors == length
+    assert f"shop@{length - 1}" in archived.callers["web"].calls["attempt"]

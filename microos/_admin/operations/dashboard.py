@@ -108,12 +108,12 @@ async def summarize(node: Node) -> ClusterSummary:
 
 
 class CallTotals(Struct):
-    rate: float
-    error_rate: float
-    p99_ms: float
-    rate_history: list[float]
-    error_rate_history: list[float]
-    p99_history: list[float]
+    rate: float | None
+    error_rate: float | None
+    p99_ms: float | None
+    rate_history: list[float | None]
+    error_rate_history: list[float | None]
+    p99_history: list[float | None]
 
 
 class SlotCounts(Struct):
@@ -236,7 +236,8 @@ async def _latest_events(node: Node) -> list[EventNotice]:
 
 class ChartSeries(Struct):
     name: str
-    points: list[float]
+    points: list[float | None]
+    """The evenly spaced values. Null marks an interval without a measurement."""
     is_error: bool = False
 
 
@@ -282,11 +283,10 @@ async def charts(node: Node, span: Period = 900, *, caller: AdminCaller) -> Clus
             for p in (50, 90, 99)
         ]
 
-    busiest = max(cpu, key=lambda name: cpu[name][-1], default="")
+    busiest = max(cpu, key=lambda name: cpu[name][-1] or 0.0, default="")
+    known = ([v for v in point if v is not None] for point in zip(*cpu.values(), strict=True))
     usage = [
-        ChartSeries(
-            "median", repeat_points([median(each) for each in zip(*cpu.values(), strict=True)])
-        ),
+        ChartSeries("median", repeat_points([median(each) if each else None for each in known])),
         ChartSeries(f"highest: {busiest}", repeat_points(cpu.get(busiest, []))),
     ]
     errors = ChartSeries("errors", repeat_points(kinds["rpc"].error_rates()), is_error=True)

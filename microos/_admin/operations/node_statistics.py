@@ -35,7 +35,7 @@ class NodeDetail(Struct):
     rights: str = ""
     """The permissions in the node's certificate, if the cluster uses join tokens."""
     cpu: float | None = None
-    """The node's CPU usage as a fraction of one core, or null if it didn't respond."""
+    """The node's CPU usage as a fraction of one core, or null if it isn't known."""
     version: str | None = None
     """The node's microos version.
 

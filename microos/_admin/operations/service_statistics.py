@@ -46,7 +46,7 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
     ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
-        health: HealthLevel = "ok" if cluster.states.get(name) == "alive" else "error"
+        health: HealthLevel = "error" if name in traffic.services else "ok"
         if name in cluster.services:
             health = cluster.health(name)
         entries.append(
@@ -56,8 +56,8 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
 
 
 class CallHistory(CallRates):
-    rate_history: list[float]
-    error_rate_history: list[float]
+    rate_history: list[float | None]
+    error_rate_history: list[float | None]
     name: str
 
 
@@ -99,11 +99,16 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
 
 
 class InstanceTraffic(CallRates):
+    """The attempts that were sent to one instance, as measured by their callers."""
+
     node: str
     address: str
     state: str
     version: str
-    in_flight: int
+    in_flight: int | None
+    """The number of running handlers, or null if the node didn't respond."""
+    handler_p99_ms: float | None = None
+    """The latency of the handlers alone, without the time that calls wait before they start."""
 
 
 class EndpointTraffic(CallHistory):
@@ -120,7 +125,7 @@ class ServiceDetail(ServiceTraffic):
     endpoints: list[EndpointTraffic]
     callers: list[CallEdge]
     dependencies: list[CallEdge]
-    latency: dict[str, list[float]]
+    latency: dict[str, list[float | None]]
     """The chart points for `p50` and `p99`, in milliseconds."""
     annotations: list[ChartAnnotation]
     alerts: list[Alert]
@@ -147,9 +152,12 @@ async def describe(
     for each in cluster.services[name]:
         rates = rates_of(traffic.instances.get((name, each.name), traffic.idle))
         report = traffic.reports.nodes.get(each.name)
-        running = report.running.get(name, 0) if report else 0
+        running = report.running.get(name, 0) if report else None
+        handled = traffic.handlers.get((name, each.name), traffic.idle).quantile(0.99)
         instances.append(
-            InstanceTraffic(*rates, each.name, each.address, each.state, each.version, running)
+            InstanceTraffic(
+                *rates, each.name, each.address, each.state, each.version, running, handled
+            )
         )
     for function in node.discovery.endpoints(name):
         calls = traffic.endpoints.get(f"{name}.{function}", traffic.idle)

@@ -2,7 +2,7 @@
 import { render } from "preact";
 import { useLayoutEffect, useState } from "preact/hooks";
 import * as api from "./api.js";
-import { ClusterContext, parseRoute, RouteContext, TimeRangeContext } from "./context.js";
+import { ClusterContext, parseRoute, RouteContext } from "./context.js";
 import { html } from "./html.js";
 import { followChanges, useApi } from "./live.js";
 import { Login } from "./login.js";
@@ -56,7 +56,6 @@ function App() {
   const [route, setRoute] = useState(() => parseRoute(location.hash));
   const [dialog, setDialog] = useState(null);
   const [menuOpen, setMenuOpen] = useState(false);
-  const timeRange = useState(900);
   const cluster = useApi("/cluster");
   useShortcuts(setDialog);
   useLayoutEffect(() => {
@@ -71,23 +70,17 @@ function App() {
   const view = VIEWS.find(({ id }) => id === route.parts[0])?.id ?? "overview";
   return html`
     <${ClusterContext.Provider} value=${cluster.data}>
-      <${TimeRangeContext.Provider} value=${timeRange}>
-        <${RouteContext.Provider} value=${route}>
-          <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
-          <${Sidebar} view=${view} open=${menuOpen} onDialog=${setDialog} />
-          <main id="main" tabindex="-1"><${LazyView} id=${view} /></main>
-          <${TabBar}
-            view=${view}
-            menuOpen=${menuOpen}
-            onToggleMenu=${() => setMenuOpen(!menuOpen)}
-          />
-          ${
-            dialog &&
-            html`
-              <${DIALOGS[dialog]} onClose=${() => setDialog(null)} />
-            `
-          }
-        <//>
+      <${RouteContext.Provider} value=${route}>
+        <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
+        <${Sidebar} view=${view} open=${menuOpen} onDialog=${setDialog} />
+        <main id="main" tabindex="-1"><${LazyView} id=${view} /></main>
+        <${TabBar} view=${view} menuOpen=${menuOpen} onToggleMenu=${() => setMenuOpen(!menuOpen)} />
+        ${
+          dialog &&
+          html`
+            <${DIALOGS[dialog]} onClose=${() => setDialog(null)} />
+          `
+        }
       <//>
     <//>
   `;

@@ -25,15 +25,29 @@ export function Meter({ value, level, label = `${Math.round(value * 100)}%` }) {
   `;
 }
 
-const polyline = (values, x, y) =>
-  values.map((value, i) => `${x(i).toFixed(1)},${y(value).toFixed(1)}`).join("L");
+// Splits the values at each null, and returns every unbroken run as a list of [x, y] points.
+function runsOf(values, x, y) {
+  const runs = [];
+  values.forEach((value, i) => {
+    if (value == null) return;
+    if (values[i - 1] == null) runs.push([]);
+    runs.at(-1).push([x(i).toFixed(1), y(value).toFixed(1)]);
+  });
+  return runs;
+}
+
+// The final "h0" turns a run of one point into a dot, given a round line cap.
+const linePath = (runs) => runs.map((run) => `M${run.join("L")}h0`).join("");
+
+const areaPath = (runs, base) =>
+  runs.map((run) => `M${run[0][0]},${base}L${run.join("L")}V${base}Z`).join("");
 
 // The scale extends at least to `min`, so that small values look small.
 export function Sparkline({ values, level = "", width = 88, height = 20, min = 0 }) {
   const max = Math.max(min, ...values, 1e-9);
   const x = (i) => (i / (values.length - 1)) * width;
   const y = (value) => height - 1 - (value / max) * (height - 3);
-  const line = polyline(values, x, y);
+  const runs = runsOf(values, x, y);
   return html`
     <svg
       class="spark"
@@ -43,8 +57,8 @@ export function Sparkline({ values, level = "", width = 88, height = 20, min = 0
       preserveAspectRatio="none"
       aria-hidden="true"
     >
-      <path class="area ${level}" d="M0,${height}L${line}L${width},${height}Z" />
-      <path class=${level} d="M${line}" />
+      <path class="area ${level}" d=${areaPath(runs, height)} />
+      <path class=${level} d=${linePath(runs)} />
     </svg>
   `;
 }
@@ -61,7 +75,7 @@ const [LEFT, RIGHT, TOP, BOTTOM] = [46, 4, 20, 18];
 const ANNOTATION_WIDTH = 130;
 
 // `series` is a list of { name, color, points }, with points evenly spaced between `from` and
-// `to`. `annotations` is a list of { time, label }, newest first.
+// `to`, where null leaves a gap. `annotations` is a list of { time, label }, newest first.
 export function Chart({
   series,
   from,
@@ -75,7 +89,8 @@ export function Chart({
   const [cursor, setCursor] = useState(null);
   const plotWidth = width - LEFT - RIGHT;
   const last = series[0].points.length - 1;
-  const max = roundUp(Math.max(...series.flatMap(({ points }) => points)) * 1.02);
+  const values = series.flatMap(({ points }) => points).filter((value) => value != null);
+  const max = roundUp(Math.max(0, ...values) * 1.02);
   const x = (i) => LEFT + (i / last) * plotWidth;
   const y = (value) => TOP + (1 - value / max) * (height - BOTTOM - TOP);
   const timeAt = (i) => from + (i / last) * (to - from);
@@ -102,6 +117,10 @@ export function Chart({
       <text x=${LEFT - 6} y=${y(value) + 4} text-anchor="end">${formatTick(value)}</text>
     `,
   );
+  const noData = html`
+    <line class="g" x1=${LEFT} x2=${width - RIGHT} y1=${y(0)} y2=${y(0)} />
+    <text x=${x(last / 2)} y=${y(max / 2)} text-anchor="middle">No data in this time range</text>
+  `;
   const timeAxis = (width > 420 ? [0, 1 / 3, 2 / 3, 1] : [0, 1]).map(
     (share) => html`
       <text x=${x(share * last)} y=${height - 3} text-anchor=${anchorAt(share)}>
@@ -126,12 +145,14 @@ export function Chart({
     });
   const lines = series.map(
     ({ color, points }) => html`
-      <path class="l" stroke=${color} d="M${polyline(points, x, y)}" />
+      <path class="l" stroke=${color} d=${linePath(runsOf(points, x, y))} />
     `,
   );
-  const renderDot = ({ color, points }) => html`
-    <circle cx=${x(cursor)} cy=${y(points[cursor])} r="3" fill=${color} />
-  `;
+  const renderDot = ({ color, points }) =>
+    points[cursor] != null &&
+    html`
+      <circle cx=${x(cursor)} cy=${y(points[cursor])} r="3" fill=${color} />
+    `;
   const crosshair =
     cursor != null &&
     html`
@@ -171,7 +192,7 @@ export function Chart({
         onKeyDown=${onKeyDown}
         onBlur=${() => setCursor(null)}
       >
-        ${valueAxis} ${timeAxis} ${marks} ${lines} ${crosshair}
+        ${values.length ? valueAxis : noData} ${timeAxis} ${marks} ${lines} ${crosshair}
       </svg>
     </figure>
   `;

@@ -12,10 +12,6 @@ export function useScope(scope) {
   return scopes.includes("microos:admin") || scopes.includes(scope);
 }
 
-// The time range of charts and searches, as [seconds, setSeconds].
-export const TimeRangeContext = createContext();
-export const useTimeRange = () => useContext(TimeRangeContext)[0];
-
 // The parsed URL fragment, which has the form #/VIEW/NAME?FILTERS.
 export const RouteContext = createContext();
 export const useRoute = () => useContext(RouteContext);
@@ -33,8 +29,36 @@ export function parseRoute(hash) {
   return { parts: path.split("/").filter(Boolean).map(decode), query: new URLSearchParams(query) };
 }
 
+export const TIME_RANGES = [
+  [300, "Last 5 min"],
+  [900, "Last 15 min"],
+  [3600, "Last hour"],
+  [21600, "Last 6 h"],
+  [86400, "Last 24 h"],
+];
+const DEFAULT_RANGE = 900;
+
+const rangeOf = ({ query }) =>
+  TIME_RANGES.find(([seconds]) => seconds === Number(query.get("range")))?.[0] ?? DEFAULT_RANGE;
+
+// The time range of charts and searches, in seconds, which is the URL's `range` parameter.
+export const useTimeRange = () => rangeOf(useRoute());
+
+export function setTimeRange(seconds) {
+  const { query } = parseRoute(location.hash);
+  query.delete("range");
+  const path = location.hash.split("?")[0] || "#/overview";
+  location.hash = withTimeRange(query.size ? `${path}?${query}` : path, Number(seconds));
+}
+
+// Adds the time range to a link within the console, unless the link has its own.
+export function withTimeRange(hash, seconds = rangeOf(parseRoute(location.hash))) {
+  if (seconds === DEFAULT_RANGE || parseRoute(hash).query.has("range")) return hash;
+  return `${hash}${hash.includes("?") ? "&" : "?"}range=${seconds}`;
+}
+
 export function navigate(hash) {
-  location.hash = hash;
+  location.hash = withTimeRange(hash);
 }
 
 // Returns the filters in the URL, and a function that sets one. An empty value removes the filter.

@@ -15,6 +15,7 @@ const grouped = new Intl.NumberFormat("en");
 export const formatNumber = (n) => grouped.format(n);
 
 export function formatRate(rate) {
+  if (rate == null) return "–";
   if (rate >= 10 || rate === 0) return `${formatNumber(Math.round(rate))}/s`;
   return rate < 0.05 ? "<0.1/s" : `${rate.toFixed(1)}/s`;
 }
@@ -26,10 +27,8 @@ export function formatMs(ms) {
   return `${+(ms < 1 ? ms.toPrecision(1) : ms.toFixed(1))} ms`;
 }
 
-// The API reports a latency of zero when there were no calls.
-export const formatLatency = (ms) => formatMs(ms || null);
-
 export function formatPercent(ratio) {
+  if (ratio == null) return "–";
   if (ratio === 0) return "0%";
   return ratio < 0.0005 ? "<0.1%" : `${(ratio * 100).toFixed(ratio >= 0.1 ? 0 : 1)}%`;
 }

@@ -1,6 +1,7 @@
 // The `html` template tag, and the safeguards that apply to everything that Preact renders.
 import htm from "htm";
 import { h, options } from "preact";
+import { withTimeRange } from "./context.js";
 import { printable } from "./format.js";
 
 const template = htm.bind(h);
@@ -27,9 +28,12 @@ export function html(strings, ...values) {
 const isScript = (url) => /^javascript:/i.test(String(url).replace(/[\0-\x20]/g, ""));
 
 // Stored data is untrusted: it must not hide or reorder text, and a link must not run code.
+// Links within the console carry the time range, so that it also applies in a new tab.
 options.vnode = (vnode) => {
   if (typeof vnode.props === "string") vnode.props = printable(vnode.props);
   else if (vnode.type === "a" && isScript(vnode.props.href)) vnode.props.href = undefined;
+  else if (vnode.type === "a" && String(vnode.props.href).startsWith("#/"))
+    vnode.props.href = withTimeRange(vnode.props.href);
 };
 
 // When a live update moves the row that has the focus, Safari drops the focus and Chromium scrolls

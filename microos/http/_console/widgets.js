@@ -1,6 +1,6 @@
 // Small components that several views share.
-import { useContext, useLayoutEffect, useRef } from "preact/hooks";
-import { TimeRangeContext } from "./context.js";
+import { useLayoutEffect, useRef } from "preact/hooks";
+import { setTimeRange, TIME_RANGES, useTimeRange } from "./context.js";
 import { html } from "./html.js";
 
 const TRIANGLE = html`
@@ -122,20 +122,11 @@ export function NameSelect({ label, any, items = [], value, onChange }) {
   `;
 }
 
-const TIME_RANGES = [
-  [300, "Last 5 min"],
-  [900, "Last 15 min"],
-  [3600, "Last hour"],
-  [21600, "Last 6 h"],
-  [86400, "Last 24 h"],
-];
-
 export function TimeRangeSelect() {
-  const [seconds, setSeconds] = useContext(TimeRangeContext);
   return html`
     <label>
       <span class="sr">Time range</span>
-      <${Select} options=${TIME_RANGES} value=${seconds} onChange=${setSeconds} />
+      <${Select} options=${TIME_RANGES} value=${useTimeRange()} onChange=${setTimeRange} />
     </label>
   `;
 }

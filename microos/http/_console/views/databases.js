@@ -5,7 +5,7 @@ import {
   errorLevel,
   formatAge,
   formatJson,
-  formatLatency,
+  formatMs,
   formatPercent,
   formatRate,
 } from "../format.js";
@@ -44,7 +44,7 @@ function Summary({ database: { health, nodes, kind, rate, p99_ms, error_rate } }
       </span>
       <span class="row soft">Served by ${nodes.map(renderNode)}</span>
       <span class="dim">
-        ${kind}, requests: ${formatRate(rate)}, p99 ${formatLatency(p99_ms)},${" "}
+        ${kind}, requests: ${formatRate(rate)}, p99 ${formatMs(p99_ms)},${" "}
         <span class=${errorLevel(error_rate)}>${formatPercent(error_rate)} errors</span>
       </span>
     </div>

@@ -189,7 +189,7 @@ function NodeSummary({ node }) {
 function CpuLoad({ load }) {
   if (load == null)
     return html`
-      <span class="dim">unknown</span>
+      <span class="dim">–</span>
     `;
   const level = load > 0.85 ? "warn" : "";
   return html`

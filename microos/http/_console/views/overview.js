@@ -5,7 +5,7 @@ import { useCluster, useTimeRange } from "../context.js";
 import {
   errorLevel,
   formatAge,
-  formatLatency,
+  formatMs,
   formatNumber,
   formatPercent,
   formatRate,
@@ -129,7 +129,7 @@ function KeyMetrics({ metrics, store: { slots, fully_replicated }, raft }) {
       />
       <${Metric}
         label="p99 latency"
-        value=${formatLatency(metrics.p99_ms)}
+        value=${formatMs(metrics.p99_ms)}
         history=${metrics.p99_history}
       />
       <${Metric}

@@ -1,7 +1,7 @@
 // The service map: a layered graph of the calls between services.
 import { useState } from "preact/hooks";
 import { useWidth } from "../charts.js";
-import { errorLevel, formatLatency, formatPercent, formatRate } from "../format.js";
+import { errorLevel, formatMs, formatPercent, formatRate } from "../format.js";
 import { html } from "../html.js";
 
 const BOX_HEIGHT = 46;
@@ -125,7 +125,7 @@ function layOut(graph, width, vertical) {
 function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActive }) {
   const { name, health } = service;
   const rate = formatRate(service.rate);
-  const latency = formatLatency(service.p99_ms);
+  const latency = formatMs(service.p99_ms);
   return html`
     <a
       href="#/services/${name}"
@@ -192,7 +192,7 @@ export function ServiceMap({ data, showAll }) {
     const { x, y } = corners[to];
     const level = errorLevel(error_rate);
     const caller = active && from !== active && `${from}: `;
-    const quality = level ? `${formatPercent(error_rate)} errors` : formatLatency(p50_ms);
+    const quality = level ? `${formatPercent(error_rate)} errors` : formatMs(p50_ms);
     return html`
       <text class="lab ${level}" x=${x + boxWidth} y=${y - 5} text-anchor="end">
         ${caller}${formatRate(rate)}, ${quality}

@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { Chart, Sparkline } from "../charts.js";
 import { useRoute, useTimeRange } from "../context.js";
-import { errorLevel, formatLatency, formatMs, formatPercent, formatRate } from "../format.js";
+import { errorLevel, formatMs, formatPercent, formatRate } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
@@ -30,10 +30,8 @@ function CallStatsCells({ stats }) {
         <span class="w">${formatRate(stats.rate)}</span>
       </span>
     </td>
-    <td class="n mid">${formatLatency(stats.p50_ms)}</td>
-    <td class="n mid ${stats.p99_ms > SLOW_P99_MS ? "error" : ""}">
-      ${formatLatency(stats.p99_ms)}
-    </td>
+    <td class="n mid">${formatMs(stats.p50_ms)}</td>
+    <td class="n mid ${stats.p99_ms > SLOW_P99_MS ? "error" : ""}">${formatMs(stats.p99_ms)}</td>
     <td class="n">
       <span class="row" style="justify-content:flex-end">
         <${Sparkline}
@@ -143,7 +141,7 @@ function ServiceList() {
 }
 
 function ServiceAlert({ level, title, text, links }) {
-  const elsewhere = links.filter(({ href }) => href !== location.hash);
+  const elsewhere = links.filter(({ href }) => href !== location.hash.split("?")[0]);
   return html`
     <div class="note ${level}">
       <b>${title}.</b>
@@ -192,7 +190,7 @@ function Connections({ service: { callers, dependencies } }) {
         <span class="dim">${relation}</span>
       </td>
       <td class="n">${formatRate(rate)}</td>
-      <td class="n mid">${formatLatency(p50_ms)}</td>
+      <td class="n mid">${formatMs(p50_ms)}</td>
       <td class="n ${errorLevel(error_rate)}">${formatPercent(error_rate)}</td>
     </tr>
   `;
@@ -261,7 +259,17 @@ function Endpoints({ endpoints, onTry }) {
 }
 
 function Instances({ instances }) {
-  const renderInstance = ({ node, state, version, rate, in_flight, error_rate }) => html`
+  const renderInstance = ({
+    node,
+    state,
+    version,
+    rate,
+    in_flight,
+    error_rate,
+    p50_ms,
+    p99_ms,
+    handler_p99_ms,
+  }) => html`
     <tr class="go">
       <td>
         <span class="row">
@@ -271,7 +279,10 @@ function Instances({ instances }) {
       </td>
       <td>${version}</td>
       <td class="n">${formatRate(rate)}</td>
-      <td class="n mid">${in_flight}</td>
+      <td class="n mid">${in_flight ?? "–"}</td>
+      <td class="n mid">${formatMs(p50_ms)}</td>
+      <td class="n ${p99_ms > SLOW_P99_MS ? "error" : ""}">${formatMs(p99_ms)}</td>
+      <td class="n mid">${formatMs(handler_p99_ms)}</td>
       <td class="n ${errorLevel(error_rate)}">${formatPercent(error_rate)}</td>
     </tr>
   `;
@@ -285,6 +296,11 @@ function Instances({ instances }) {
             <th>Version</th>
             <th class="n">Calls</th>
             <th class="n mid">In flight</th>
+            <th class="n mid">Median</th>
+            <th class="n" title="As measured by callers, including time in the instance's queue">
+              p99
+            </th>
+            <th class="n mid" title="The time in the handler alone">Handler p99</th>
             <th class="n">Error rate</th>
           </tr>
         </thead>
@@ -317,8 +333,8 @@ function ServiceDetail({ name }) {
         <${Connections} service=${service} />
       </div>
       <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
+      <${Instances} instances=${service.instances} />
       <div class="half">
-        <${Instances} instances=${service.instances} />
         <${TrafficSplit} service=${service} />
       </div>
     </div>

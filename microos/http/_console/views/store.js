@@ -4,7 +4,7 @@ import { useRoute } from "../context.js";
 import {
   formatBytes,
   formatJson,
-  formatLatency,
+  formatMs,
   formatNumber,
   formatRate,
   formatSeconds,
@@ -42,9 +42,7 @@ function Replication({ store }) {
           ${" "}${missing > 0 && unavailable.length > 0 && outlook}
         </span>
       </span>
-      <span class="dim">
-        Requests: ${formatRate(store.rate)}, p99 ${formatLatency(store.p99_ms)}
-      </span>
+      <span class="dim">Requests: ${formatRate(store.rate)}, p99 ${formatMs(store.p99_ms)}</span>
       <span class="dim">
         ${formatBytes(store.memory_bytes)} of ${formatBytes(store.memory_limit_bytes)} memory on
         this node

@@ -1,0 +1,200 @@
+"""Keeps the statistics of calls in the KV store, so that they outlive the process that made them.
+
+    caller ── numbered batches ─▶ one member ── compare-and-set ─▶ one key per point and resolution
+
+Keys are named after time intervals and merge all callers, so the archive's size doesn't depend on
+how many processes have come and gone. Each key records the last batch that it has merged from each
+recent process, which makes a batch safe to resend, even to another member. Callers prefer the same
+member only because it can then combine their writes.
+
+Only members load this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+
+import msgspec
+import trio
+
+from microos._base.codec import Decoder, encode_in_order
+from microos._base.types import is_untrusted
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
+from microos._telemetry.metric import OVERFLOW
+from microos._telemetry.span_recorder import INTERNAL
+from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.metrics._traffic import (
+    BATCH_AGE_MAX,
+    LENGTHS,
+    PERIODS,
+    POINTS,
+    STORE,
+    ArchivedPoint,
+    CallerBatches,
+    HistoryPoint,
+    decode_archived,
+    start_of,
+)
+
+if TYPE_CHECKING:
+    from microos.kv._bucket import Bucket
+    from microos.kv._kv import Kv
+
+BUCKET = "microos.history"
+
+POINT_BYTES = 256 * 1024
+"""The size to which the calls in one key are trimmed."""
+
+CALLERS_MAX = 200
+"""The number of callers that one key lists individually."""
+
+PROCESSES_MAX = 5000
+"""The number of processes whose last batch one key remembers, which is also the queue's limit."""
+
+COUNT_MAX = 1 << 40
+"""A limit on the counts in a batch, which keeps their sums encodable."""
+
+WRITE_TIMEOUT = 5.0
+"""Seconds to wait for a write, which continues even if its callers have given up or exited."""
+
+_decode_batches: Decoder[CallerBatches] = Decoder(CallerBatches)
+
+
+class _ArchiveWrite:
+    """The requests that are written together."""
+
+    def __init__(self) -> None:
+        self.requests: list[CallerBatches] = []
+        self.ended = trio.Event()
+        self.has_failed = False
+
+
+class HistoryArchive:
+    """Stores and reads the archive on behalf of any node."""
+
+    def __init__(self, kernel: Kernel, kv: Callable[[], Kv]) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._kv = kv
+        self._next = _ArchiveWrite()
+        self._is_needed = trio.Event()
+        kernel.calls.serve(STORE, self._handle_store)
+        kernel.gateway.serve(STORE, self._handle_store)
+        kernel.tasks.on_start(self._run)
+
+    @cached_property
+    def _bucket(self) -> Bucket[bytes]:
+        return self._kv()._internal_bucket(BUCKET, bytes)
+
+    async def read(self, period: int, *, is_live: bool, timeout: float) -> dict[int, bytes] | None:
+        """Return a period's encoded `ArchivedPoint`s by start time, or None if that fails."""
+        if not self._kernel.ring.current()[0].number:
+            return {}
+        length = period // POINTS
+        last = start_of(self._clock.wall(), length)
+        ages = range(2 if is_live else POINTS + 1)
+        starts = {f"{length}/{last - age * length}": last - age * length for age in ages}
+        try:
+            with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET), on_behalf_of(None):
+                # One replica suffices, because callers also report their latest batches directly.
+                found = await self._bucket.get_many(starts, consistency="one", timeout=timeout)
+        except MicroosError:
+            return None
+        return {starts[key]: point for key, point in found.items()}
+
+    async def _handle_store(self, call: IncomingCall) -> bytes:
+        """Merge a process's own batches into the archive, which needs no scope."""
+        request, write = _decode_batches(call.body), self._next
+        if is_untrusted(call.caller):
+            members = self._kernel.members
+            client = next((each for each in members.all() if each.node_id == call.caller), None)
+            if client is None:
+                raise UnavailableError("this member doesn't know the client yet; retry shortly")
+            request = request.attributed(client, members.may_announce)
+        if any(
+            max(calls.count, calls.errors, calls.rejections) > COUNT_MAX
+            for batch in request.batches
+            for names in batch.point.calls.values()
+            for calls in names.values()
+        ):
+            raise LimitError(f"a history batch can hold at most {COUNT_MAX} calls", reason="count")
+        if len(write.requests) >= PROCESSES_MAX:
+            raise UnavailableError("too many history batches are queued; retry on another member")
+        write.requests.append(request)
+        self._is_needed.set()
+        await write.ended.wait()
+        if write.has_failed:
+            raise UnavailableError("the KV store didn't accept the call history; retry later")
+        return b""
+
+    async def _run(self) -> None:
+        with self._kernel.telemetry.recorder.span(INTERNAL, BUCKET)._as_current():
+            while True:
+                await self._is_needed.wait()
+                write, self._next, self._is_needed = self._next, _ArchiveWrite(), trio.Event()
+                now = self._clock.wall()
+                batches = [batch for request in write.requests for batch in request.batches]
+                starts = [batch.start for batch in batches if batch.is_timely(now)]
+                if len(starts) < len(batches):
+                    self._kernel.runtime.counters["history.lost"] += len(batches) - len(starts)
+                async with trio.open_nursery() as nursery:
+                    for length, period in zip(LENGTHS, PERIODS, strict=True):
+                        for start in sorted({start_of(each, length) for each in starts}):
+                            merge = partial(_merge, write.requests, start, length, now)
+                            ttl = period + 2 * length + BATCH_AGE_MAX
+                            nursery.start_soon(self._update, write, f"{length}/{start}", merge, ttl)
+                write.ended.set()
+
+    async def _update(
+        self, write: _ArchiveWrite, key: str, merge: Callable[[bytes], bytes], ttl: float
+    ) -> None:
+        try:
+            await self._bucket.update(key, merge, initial=b"", ttl=ttl, timeout=WRITE_TIMEOUT)
+        except Exception as error:
+            write.has_failed = True
+            if not isinstance(error, MicroosError):
+                self._kernel.telemetry.internal_error("history", error)
+
+
+def _merge(
+    requests: Sequence[CallerBatches], start: int, length: int, now: float, stored: bytes
+) -> bytes:
+    """Return an encoded point with those batches of its interval that it doesn't contain yet."""
+    point = decode_archived(stored) if stored else ArchivedPoint(since=start + length)
+    for request in requests:
+        for batch in request.batches:
+            is_due = start_of(batch.start, length) == start and batch.is_timely(now)
+            if is_due and not point.contains(request, batch):
+                is_listed = request.caller in point.callers or len(point.callers) < CALLERS_MAX
+                caller = request.caller if is_listed else OVERFLOW
+                point.callers.setdefault(caller, HistoryPoint()).add(batch.point)
+                point.since = min(point.since, batch.start)
+                point.merged.pop(request.process, None)
+                point.merged[request.process] = batch.number, batch.start
+    point.merged = {
+        process: last
+        for process, last in list(point.merged.items())[-PROCESSES_MAX:]
+        if last[1] > now - 2 * BATCH_AGE_MAX
+    }
+    _trim(point.callers)
+    return encode_in_order(point)
+
+
+def _trim(callers: dict[str, HistoryPoint]) -> None:
+    """Fit the calls into `POINT_BYTES`. The largest caller shrinks, so it can't displace others."""
+    sizes = {name: len(msgspec.msgpack.encode(own)) for name, own in callers.items()}
+    while sum(sizes.values()) > POINT_BYTES:
+        largest = max(sizes, key=sizes.__getitem__)
+        calls = callers[largest].calls
+        # Instances go first, starting with those that haven't been called for the longest time.
+        kind = "attempt" if "attempt" in calls else max(calls, key=lambda k: len(calls[k]))
+        names = list(calls.pop(kind).items())
+        if kind != "attempt":
+            names.sort(key=lambda item: (item[1].errors, item[1].count))
+        if len(names) > 1:
+            calls[kind] = dict(names[len(names) // 2 :])
+        sizes[largest] = len(msgspec.msgpack.encode(callers[largest]))
