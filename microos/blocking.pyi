@@ -58,7 +58,7 @@ from microos.router._selection import Fallback
 from microos.router._statistics import RouterStatistics
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync._messages import LockOwner
+from microos.sync._messages import LockOwner, LockWaiter
 from microos.trace._traces import Trace, TraceSearchResult
 
 T = TypeVar("T")
@@ -738,9 +738,22 @@ class Sync:
         limit: int = ...,
         shared: bool = ...,
         namespace: str = ...,
+        warn_after: float = ...,
     ) -> Lock: ...
     def owner(self, name: str, *, namespace: str = ...) -> LockOwner | None: ...
     def owners(self) -> tuple[LockOwner, ...]: ...
+    def waiters(
+        self, name: str, *, namespace: str = ..., limit: int = ...
+    ) -> tuple[LockWaiter, ...]: ...
+    def force_release(
+        self,
+        name: str,
+        token: int,
+        *,
+        namespace: str = ...,
+        reason: str = ...,
+        timeout: float = ...,
+    ) -> None: ...
     def leader(self, name: str, *, ttl: float | None = ..., wait: float = ...) -> Lock: ...
     def leader_of(self, name: str) -> LockOwner | None: ...
     def watch_leader(self, name: str) -> Watch[LockOwner | None]: ...

@@ -340,6 +340,16 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     indefinitely.
     """
 
+    stuck_after: _Wait = 20.0
+    """Seconds for which a lock may be held while others wait for it, or have given up waiting,
+    before monitoring reports it as stuck. Use inf to disable the check.
+    """
+
+    stuck_after_uncontended: _Wait = 3600.0
+    """Seconds for which a lock that blocks nobody may be held before monitoring reports it as
+    stuck. Use inf to disable the check.
+    """
+
     command_ttl: _Seconds = 60.0
     """The TTL in seconds of the node's command session, which is used for all Raft commands except
     lock operations. Must be at least twice `raft.election_timeout_max`.

@@ -193,6 +193,10 @@ LOCK_NAME_LENGTH = 256
 LOCKS_MAX = 1_000_000
 LOCK_WAITERS_MAX = 10_000
 LOCK_OWNERS_MAX = 10_000
+LOCK_REASON_LENGTH = 1000
+FORCED_RELEASES = 1000
+"""The number of forced lock releases that the cluster remembers, for the audit log."""
+
 SESSIONS_MAX = 65_536
 SESSION_TTL_MAX = 86_400.0
 """The maximum number of seconds that a session can outlive its process.

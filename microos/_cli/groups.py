@@ -13,7 +13,7 @@ SECTIONS = {
         "Service": "services health schema call route",
         "Data": "config kv db",
         "Messaging": "publish subscribe event",
-        "Coordination": "lock leader locks",
+        "Coordination": "lock leader locks unlock",
         "Observability": "logs log metrics traces trace",
         "Security": "account token policy audit cluster keygen",
         "Backup": "backup restore",

@@ -104,6 +104,7 @@ def hold(
         UnavailableError: If the lock can't be acquired in time.
         LeaseLostError, UnavailableError: If the lock was lost and the command was terminated.
     """
+    options |= {"host": os.uname().nodename, "pid": os.getpid()}
     with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
         for grant in stream:
             if ttl := options.get("ttl"):

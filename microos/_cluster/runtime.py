@@ -61,6 +61,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """Whether an application server may have started this process to replace a running one."""
     host_name: str = ""
     """The machine's name, which becomes part of generated node names."""
+    pid: int = 0
+    """The process ID, or 0 in the simulator."""
 
 
 def system(
@@ -110,4 +112,5 @@ def system(
         is_shared=is_shared,
         is_worker=is_worker,
         host_name=os.uname().nodename,
+        pid=os.getpid(),
     )

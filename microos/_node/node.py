@@ -276,7 +276,9 @@ class Node(Handle):
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         # Replication can't skip a state machine and catch up later, so even a client needs the
         # machines of its deferred features from the start.
-        for machine in (LockMachine(), DurableNames(), GroupMachine()):
+        locks = LockMachine()
+        kernel.machines.audit_trails.append(lambda: locks.audit)
+        for machine in (locks, DurableNames(), GroupMachine()):
             kernel.machines.register(machine)
         if tasks := host.tasks(services):
             LeaderTasks(kernel, self.sync, tasks)

@@ -271,9 +271,10 @@ class Auth(Handle):
     def audit(self, *, limit: int = 100) -> tuple[AuditRecord, ...]:
         """Return recent audit records, newest first.
 
-        They cover logins, rejected tokens and backups, and changes to accounts, rules, keys and
-        machines. Every node holds a replica, so this method does no I/O. An untrusted client
-        needs the scope `microos:admin:read`, and holds only the latest 100 of each kind.
+        They cover logins, rejected tokens, backups, forced lock releases, and changes to accounts,
+        rules, keys and machines. Every node holds a replica, so this method does no I/O. An
+        untrusted client needs the scope `microos:admin:read`, and holds only the latest 100 of each
+        kind.
 
         Args:
             limit: The maximum number of records to return. Defaults to 100.
@@ -283,6 +284,7 @@ class Auth(Handle):
             self._machine.audit,
             self._machine.login_audit,
             *self._machine.rejections.values(),
+            *(trail() for trail in self._kernel.machines.audit_trails),
         ]
         if self._kernel.admission is not None:
             trails.append(self._kernel.admission.registry.audit)

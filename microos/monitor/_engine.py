@@ -20,6 +20,7 @@ from microos._security.access import Actor, on_behalf_of
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import Finding, subject_link
+from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._service_rules import SERVICE_RULES
 from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
@@ -30,6 +31,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *NODE_RULES,
     *SERVICE_RULES,
     *EVENT_RULES,
+    check_locks,
     *RISK_RULES,
 )
 """Findings of the same level are listed in this order, which puts causes before their symptoms."""

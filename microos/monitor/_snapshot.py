@@ -40,7 +40,9 @@ from microos.metrics._history import History
 from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
 from microos.settings import MonitorSettings
+from microos.settings import SyncSettings
 from microos.sync._lock import Sync
+from microos.sync._messages import LockUsage
 
 RECENT_WINDOW = 600.0
 """How far back to look for logged problems and service restarts, in seconds."""
@@ -130,6 +132,9 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The names of the nodes that were asked for probe results."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
+    locks: tuple[LockUsage, ...] = ()
+    """Empty without a leader, because the leases in the local replica may have expired long ago."""
+    lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
     thresholds: MonitorSettings = MonitorSettings()
 
     @property
@@ -222,6 +227,8 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         node.statistics(),
         tuple(nodes),
         time=clock.wall(),
+        locks=tuple(node.sync._usage()) if kernel.log.has_leader else (),
+        lock_settings=kernel.settings.sync,
         thresholds=kernel.settings.monitor,
         services=node.monitor.services(),
         has_tokens=bool(node.auth.cluster.machines()),

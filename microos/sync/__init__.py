@@ -8,8 +8,8 @@ if TYPE_CHECKING:
     from microos._base.types import FencingToken, SessionId
     from microos._base.watch import Watch
     from microos.sync._lock import Lease, Lock, Sync
-    from microos.sync._messages import LockOwner
+    from microos.sync._messages import LockOwner, LockWaiter
 
-__all__ = ["FencingToken", "Lease", "Lock", "LockOwner", "SessionId", "Sync", "Watch"]
+__all__ = ["FencingToken", "Lease", "Lock", "LockOwner", "LockWaiter", "SessionId", "Sync", "Watch"]
 
 export_lazily(globals())

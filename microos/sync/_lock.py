@@ -12,6 +12,9 @@ suspended for longer than the TTL, it detects the lost lock at its next checkpoi
 `lease.check()`. Any write that the process attempts before then can be rejected by a storage system
 that checks fencing tokens.
 
+A forced release cancels the same scope, but only when the owner's node applies it, which may be
+after the next owner has started.
+
 Locks are not reentrant: each `async with` block counts as a separate owner.
 
 A leader election is simply a lock in the `LEADERS` namespace.
@@ -41,7 +44,9 @@ from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.leases import ShutdownPhase
 from microos._cluster.statistics import QueueStatistics
+from microos._security.access import AuditContext
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.metric_registry import MetricFamily
 from microos.errors import (
     LeaseLostError,
     LimitError,
@@ -52,17 +57,22 @@ from microos.errors import (
 )
 from microos.raft.composite import MachineRestored
 from microos.settings import SyncSettings
-from microos.sync._machine import LockMachine
+from microos.sync._machine import LockMachine, require_force_release
+from microos.sync._metrics import lock_metrics
 from microos.sync._messages import (
     LEADERS,
     AcquireLock,
     CancelAcquire,
+    ForceRelease,
     LockAcquired,
     LockBusy,
     LockFreed,
     LockGranted,
     LockLost,
     LockOwner,
+    LockReleased,
+    LockUsage,
+    LockWaiter,
     ReleaseLock,
     lock_resource,
 )
@@ -153,8 +163,8 @@ class Sync(Handle):
     """Distributed locks and leader election, available as `node.sync`.
 
     Don't instantiate this class yourself. The methods that look up owners and leaders read this
-    node's replica of the lock state, so their results may be slightly stale. Cancelling `owners`
-    has no side effects.
+    node's replica of the lock state, so their results may be slightly stale. Cancelling `owners` or
+    `waiters` has no side effects.
 
     If the access policy covers locks, acquiring a lock or campaigning in an election requires
     `lock.write/NAME`, and looking up its owner requires `lock.read/NAME`. Otherwise, these methods
@@ -181,8 +191,11 @@ class Sync(Handle):
         """The open `watch_leader` iterators, by election name."""
         self._leaders = self._machine.leaders() if kernel.local.is_untrusted else {}
         """On an untrusted client, the leaders in the previous view."""
+        self._log_time_offset: float | None = None
+        """Raft log time minus this node's clock in seconds, once it has witnessed a grant."""
         kernel.access.on_change.append(self._watches.check)
         kernel.telemetry.add_queues(self._queues)
+        kernel.telemetry.add_cluster_metrics("locks", self._collect_metrics)
 
     @any_thread
     def lock(
@@ -194,6 +207,7 @@ class Sync(Handle):
         limit: int = 1,
         shared: bool = False,
         namespace: str = "default",
+        warn_after: float = 0.0,
     ) -> Lock:
         """Return a distributed lock, which you acquire by entering it with `async with`.
 
@@ -214,6 +228,9 @@ class Sync(Handle):
                 locks but not with an exclusive lock.
             namespace: The scope of `name`. Locks in different namespaces are independent. Defaults
                 to `"default"`.
+            warn_after: Seconds for which you may hold the lock before monitoring can report it as
+                stuck. Pass `math.inf` for a lock that is held for the lifetime of the process. By
+                default, `sync.stuck_after` and `sync.stuck_after_uncontended` apply.
 
         Raises:
             LimitError: If `name` is empty or too long.
@@ -234,6 +251,7 @@ class Sync(Handle):
         require_str("lock name", name)
         require_seconds("ttl", ttl)
         require_seconds("wait", wait)
+        require_seconds("warn_after", warn_after)
         if not 0 < len(name) <= limits.LOCK_NAME_LENGTH:
             raise LimitError(
                 f"lock name must be 1 to {limits.LOCK_NAME_LENGTH} characters long, got {len(name)}"
@@ -244,6 +262,8 @@ class Sync(Handle):
             raise ValueError(
                 f"wait must be non-negative, got {wait}; use math.inf to wait indefinitely"
             )
+        if not warn_after >= 0:
+            raise ValueError(f"warn_after must be non-negative, got {warn_after}")
         if not (isinstance(limit, int) and 1 <= limit <= limits.LOCK_OWNERS_MAX):
             raise ValueError(
                 f"limit must be an integer from 1 to {limits.LOCK_OWNERS_MAX}, got {limit!r}"
@@ -252,7 +272,7 @@ class Sync(Handle):
             if limit != 1:
                 raise ValueError("shared and limit are mutually exclusive")
             limit = limits.LOCK_OWNERS_MAX
-        return Lock(self, name, namespace, ttl, wait, limit)
+        return Lock(self, name, namespace, ttl, wait, limit, float(warn_after))
 
     @any_thread
     def owner(self, name: str, *, namespace: str = "default") -> LockOwner | None:
@@ -275,6 +295,78 @@ class Sync(Handle):
             for owner in self._machine.owners()
             if may_see("lock.read", lock_resource(owner.namespace, owner.name))
         )
+
+    def waiters(
+        self, name: str, *, namespace: str = "default", limit: int = 100
+    ) -> tuple[LockWaiter, ...]:
+        """Return the waiters of a lock, in the order in which they will acquire it.
+
+        Args:
+            name: The name of the lock or election.
+            namespace: The namespace that was passed to `lock`, or `"microos.leader"` for an
+                election. Defaults to `"default"`.
+            limit: The maximum number of waiters to return. Defaults to 100.
+        """
+        self._kernel.access.require("lock.read", lock_resource(namespace, name))
+        return self._machine.waiters(namespace, name, limit)
+
+    async def force_release(
+        self,
+        name: str,
+        token: int,
+        *,
+        namespace: str = "default",
+        reason: str = "",
+        timeout: float = RELEASE_TIMEOUT,
+    ) -> None:
+        """Take a lock away from its owner, and grant it to the next waiter.
+
+        The owner's block is cancelled and raises `LeaseLostError`, as if its lease had expired, and
+        its other locks are unaffected. The next owner doesn't wait for that, so **the two can
+        overlap** unless the protected resource checks fencing tokens. The release is recorded in
+        `node.auth.audit()`. If you cancel this method, the release may still take effect.
+
+        Args:
+            name: The name of the lock or election.
+            token: The fencing token of the owner to evict, from `owner` or `owners`. It ensures
+                that the release never hits an owner that acquired the lock in the meantime.
+            namespace: The namespace that was passed to `lock`, or `"microos.leader"` for an
+                election. Defaults to `"default"`.
+            reason: An optional comment for the audit log, of up to 1,000 characters.
+            timeout: Seconds to wait for the release to be committed. Defaults to 5.
+
+        Raises:
+            ConflictError: If the lock is not held with this token. Nothing was changed.
+            UnauthorizedError: If the caller lacks the scope `microos:lock:write`, or the access
+                policy denies `lock.write/NAME`.
+            LimitError: If `name` or `reason` is too long.
+            NoQuorumError: If a quorum of voters didn't respond. Nothing was changed.
+            UncertainError: If the lock may or may not have been released. It is safe to retry.
+
+        Example:
+            >>> try:
+            ...     async with node.sync.lock("ledger") as lease:
+            ...         await node.sync.force_release("ledger", lease.token, reason="hung")
+            ... except microos.LeaseLostError as error:
+            ...     print(error.reason)
+            revoked
+        """
+        require_str("lock name", name)
+        require_str("reason", reason)
+        require_seconds("timeout", timeout)
+        if not isinstance(token, int):
+            raise TypeError(f"token must be the owner's fencing token, got {token!r}")
+        if len(reason) > limits.LOCK_REASON_LENGTH:
+            raise LimitError(
+                f"reason must be at most {limits.LOCK_REASON_LENGTH} characters long, "
+                f"got {len(reason)}"
+            )
+        kernel = self._kernel
+        require_force_release(kernel.access, namespace, name)
+        time = int(kernel.runtime.clock.wall() * 1000)
+        context = AuditContext(time, kernel.access.actor(), self._node)
+        command = ForceRelease(namespace, name, FencingToken(token), context, reason)
+        await kernel.log.execute(LockMachine, command, timeout=timeout)
 
     @any_thread
     def leader(self, name: str, *, ttl: float | None = None, wait: float = math.inf) -> Lock:
@@ -326,9 +418,24 @@ class Sync(Handle):
         """
         return self._watches.watch(name, lambda: self.leader_of(name))
 
+    def _usage(self) -> list[LockUsage]:
+        """Return the age of every lease that this node knows, without authorizing the caller."""
+        clock, offset = self._kernel.runtime.clock, self._log_time_offset
+        log_time = None if offset is None else (clock.now() + offset) * 1e6
+        return self._machine.usage(log_time, clock.wall())
+
+    async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
+        if not self._kernel.log.has_leader:
+            raise NoQuorumError("the lock table may be stale because the cluster has no leader")
+        return lock_metrics(self._usage())
+
     # Used by `Lock`.
 
     def _on_event(self, event: object) -> None:
+        if isinstance(event, LockGranted) and self._kernel.log.caught_up.is_set():
+            # With wall clocks, a skewed owner would make a busy lock look stuck.
+            now = self._kernel.runtime.clock.now()
+            self._log_time_offset = self._machine.granted_at / 1e6 - now
         if (
             isinstance(event, LockGranted | LockFreed | LockLost)
             and event.token
@@ -341,6 +448,7 @@ class Sync(Handle):
             case LockLost() if lock := self._locks.get((event.session, event.owner)):
                 lock._on_revoked()
             case MachineRestored():
+                self._log_time_offset = None  # Log time starts anew in another cluster.
                 for lock in list(self._locks.values()):
                     lock._refresh(self._machine)
                 for name in self._restored_elections():
@@ -387,7 +495,14 @@ class Lock(Handle):
     """
 
     def __init__(
-        self, sync: Sync, name: str, namespace: str, ttl: float, wait: float, limit: int
+        self,
+        sync: Sync,
+        name: str,
+        namespace: str,
+        ttl: float,
+        wait: float,
+        limit: int,
+        warn_after: float,
     ) -> None:
         self._sync = sync
         self._kernel = sync._kernel
@@ -399,6 +514,9 @@ class Lock(Handle):
         self._ttl = ttl
         self._wait = wait
         self._limit = limit
+        self._warn_after = warn_after
+        self._holder = sync._kernel.runtime.host_name, sync._kernel.runtime.pid
+        """The host and the process that operators see. `microos lock` substitutes its own."""
         self._owner = next(sync._owners)  # `next` is atomic, so this is unique across threads.
         self._scope = trio.CancelScope()
         self._stop_watching: Callable[[], None] = do_nothing
@@ -406,6 +524,8 @@ class Lock(Handle):
         self._token: FencingToken | None = None
         self._is_submitted = False
         """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
+        self._is_revoked = False
+        """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
         self._changed = trio.Event()
         self._lease: Lease | None = None
         self._process = forks.process
@@ -455,6 +575,7 @@ class Lock(Handle):
         self._changed.set()
 
     def _on_revoked(self) -> None:
+        self._is_revoked = True
         if self._lease is not None:
             self._lease._revoked = True
             self._scope.cancel()
@@ -466,7 +587,7 @@ class Lock(Handle):
         token = machine.token_of(self._namespace, self._name, self._session.id, self._owner)
         if token is not None:
             self._on_granted(token)
-        elif self._lease is not None:
+        elif self._lease is not None or machine.is_revoked(self._session.id, self._owner):
             self._on_revoked()
 
     # Acquiring.
@@ -507,10 +628,13 @@ class Lock(Handle):
                     session, phase, request_deadline, started + self._wait
                 )
             except MicroosError:
-                if not session.lost or self._clock.now() >= started + self._wait:
+                is_dropped = session.lost or self._is_revoked
+                if not is_dropped or self._clock.now() >= started + self._wait:
                     raise
-                # The session expired, for example during a network partition, so rejoin the wait
-                # queue.
+                # The session expired, for example during a network partition, or the lock was
+                # force-released before this task could use it, so rejoin the wait queue.
+                if self._is_revoked:
+                    self._is_revoked, self._owner = False, next(self._sync._owners)
 
     async def _acquire_in(
         self, session: NodeSession, phase: ShutdownPhase, request_deadline: float, deadline: float
@@ -531,7 +655,7 @@ class Lock(Handle):
             await self._wait_for_turn(session, deadline)
             if phase.is_reached:
                 raise self._stopped()
-            if self._token is None or session.lost:
+            if self._token is None or session.lost or self._is_revoked:
                 raise self._not_granted(session)
         except BaseException:
             self._unregister(session)
@@ -550,8 +674,19 @@ class Lock(Handle):
         time = int(self._clock.wall() * 1e6)
         waits, node = self._wait > 0, self._sync._node
         client_id = self._kernel.node_id if self._kernel.local.is_untrusted else ""
+        host, pid = self._holder
         command = AcquireLock(
-            self._namespace, self._name, self._owner, waits, self._limit, node, time, client_id
+            self._namespace,
+            self._name,
+            self._owner,
+            waits,
+            self._limit,
+            node,
+            time,
+            client_id,
+            host[: limits.LABEL_LENGTH],
+            pid,
+            self._warn_after,
         )
         self._is_submitted = True
         try:
@@ -580,7 +715,7 @@ class Lock(Handle):
             NoQuorumError: If this node is no longer receiving the Raft log. If the node kept
                 waiting, it could be granted the lock without noticing, and never use it.
         """
-        while self._token is None and not session.lost:
+        while self._token is None and not session.lost and not self._is_revoked:
             self._changed = trio.Event()
             next_check = self._clock.now() + session.ttl
             with self._clock.timeout_at(min(deadline, next_check)) as scope:
@@ -596,6 +731,12 @@ class Lock(Handle):
             return UnavailableError(
                 f"{self._label} was not acquired: this node's session ended before the request "
                 "was granted; try again",
+                reason="deadline",
+            )
+        if self._is_revoked:
+            return UnavailableError(
+                f"{self._label} was not acquired: it was force-released as soon as it had been "
+                "granted; try again",
                 reason="deadline",
             )
         is_held_locally = any(
@@ -632,7 +773,7 @@ class Lock(Handle):
             self._scope.__exit__(kind, error, traceback)
             deadline = self._clock.now() + RELEASE_TIMEOUT
             with self._clock.timeout_at(deadline), self._kernel.quorum_probe.until_cluster_gone():
-                await self._submit_release(lease._session, command)
+                lease._revoked = await self._submit_release(lease._session, command)
                 is_released = True
         except trio.Cancelled:
             # As in a nursery, cancellation must not replace the block's own exception.
@@ -642,6 +783,10 @@ class Lock(Handle):
             if not is_released:
                 self._start_release(lease._session, command)
             self._kernel.shutdown.leases.settle(lease)
+        if lease._revoked:  # The block ended before this node had applied a forced release.
+            lease._released = False
+            if error is None:
+                lease.check()
 
     def _start_release(self, session: NodeSession, command: ReleaseLock | CancelAcquire) -> None:
         async def release() -> None:
@@ -653,12 +798,15 @@ class Lock(Handle):
 
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire
-    ) -> None:
+    ) -> bool:
         """Retry a release until it commits, or until the session ends and frees the lock anyway.
 
         A node with a full or unresponsive disk can't apply committed entries, so retries request
         the result directly from the leader. A member that is partitioned from the leader relays the
         command through another member.
+
+        Returns:
+            Whether the lock is known to have been taken away before the release.
         """
         # When a node fails, it cancels the tasks that hold locks on behalf of other threads. Those
         # threads keep running, so their locks must not be released.
@@ -666,13 +814,15 @@ class Lock(Handle):
         retries = 0
         while not session.lost:
             with suppress(MicroosError):
-                await self._kernel.log.execute(
+                result = await self._kernel.log.execute(
                     LockMachine,
                     command,
                     timeout=RELEASE_TIMEOUT,
                     session=session,
                     at_leader=retries > 0 or not self._kernel.log.has_leader,
                 )
-                return
+                # A retry also finds the lock gone if an earlier attempt was committed.
+                return result == LockReleased(False) and not retries
             await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
             retries += 1
+        return False

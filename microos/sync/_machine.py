@@ -1,6 +1,7 @@
 """State machine 1: locks, each with its owners and a FIFO queue of waiters.
 
-                 acquire                       release, cancel, end of session
+                 acquire                       release, cancel, end of session,
+                                               forced release
     (no record) ─────────▶ owned by X, token ──────────────────────────────▶ first waiter owns it,
                                                                              or no record
 
@@ -26,18 +27,25 @@ lock is never granted to a session that has already ended.
 Releasing a lock and granting it to the next waiter happen in one atomic step, so waiters never need
 to poll.
 
+A forced release names the fencing token of the grant that it ends, so it can never hit a later
+owner. Unlike an expiry, it doesn't wait until the owner has stopped, and only fencing protects the
+resource until the owner learns of it.
+
 Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers). Unlike etcd, which
 builds locks on watched keys, we keep the queue in the state machine.
 """
 
+import math
 from collections import OrderedDict
+from itertools import islice
 
 import msgspec
 
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId, pack_position
-from microos._security.access import Authorizer, current_client
-from microos.errors import LimitError, OverloadedError, RejectedError
+from microos._security.access import ADMIN_READ, Authorizer, actor, current_client
+from microos._security.audit import AuditSnapshot, AuditTrail
+from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.sync._messages import (
@@ -46,6 +54,7 @@ from microos.sync._messages import (
     AcquireLock,
     CancelAcquire,
     Command,
+    ForceRelease,
     LockAcquired,
     LockBusy,
     LockFreed,
@@ -54,12 +63,17 @@ from microos.sync._messages import (
     LockOwner,
     LockQueued,
     LockReleased,
+    LockUsage,
+    LockWaiter,
     ReleaseLock,
     Result,
     lock_resource,
 )
 
 NUMBER = 1
+
+VIEW_AUDIT_RECORDS = 100
+"""The number of audit records that an untrusted client receives, if it may read them."""
 
 _Key = tuple[str, str]
 """A lock's namespace and name."""
@@ -83,14 +97,24 @@ class _LockClaim(msgspec.Struct, frozen=True, array_like=True):
     """The offset from Raft log time to Unix time on the claimant's clock, in microseconds."""
     client_id: str = ""
     """See `AcquireLock`."""
-    granted: int = 0
-    """The Raft log time at which the lock was granted, in microseconds."""
+    time: int = 0
+    """The Raft log time at which the lock was granted or the waiter was queued, in microseconds."""
+    host: str = ""
+    pid: int = 0
+    warn_after: float = 0.0
+
+    @property
+    def since(self) -> float:
+        """`time` as Unix time on the claimant's clock."""
+        return (self.clock + self.time) / 1e6
 
 
 class _LockState(msgspec.Struct):
     owners: dict[_Owner, _LockClaim] = msgspec.field(default_factory=dict)
     waiters: OrderedDict[_Owner, _LockClaim] = msgspec.field(default_factory=OrderedDict)
     """The waiters in order of arrival."""
+    gave_up: int = 0
+    """See `LockUsage`. Waiters time out, so the queue of a stuck lock is often empty."""
 
 
 class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -98,11 +122,14 @@ class _LockSnapshot(msgspec.Struct, frozen=True, array_like=True):
     name: str
     owners: tuple[_LockClaim, ...]
     waiters: tuple[_LockClaim, ...]
+    gave_up: int = 0
 
 
 class _LockTableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     last_token: FencingToken = FencingToken(0)
     locks: tuple[_LockSnapshot, ...] = ()
+    revoked: tuple[tuple[_Owner, str], ...] = ()
+    audit: AuditSnapshot | None = None
 
 
 class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
@@ -116,6 +143,15 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
+        self._revoked: dict[_Owner, str] = {}
+        """The owners that most recently lost a lock by force, each with its `client_id`.
+
+        A waiter whose node skips both the grant and the forced release, because it restores a
+        snapshot or a view, would otherwise keep waiting forever.
+        """
+        self.audit = AuditTrail(limits.FORCED_RELEASES)
+        self.granted_at = 0
+        """The Raft log time of the last grant that this node applied. It isn't replicated."""
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -136,6 +172,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 return self._release(session, command, stamp, events)
             case CancelAcquire():
                 return self._cancel(session, command, stamp, events)
+            case ForceRelease():
+                return self._force_release(command, stamp, events)
 
     def _acquire(
         self, session: SessionId, body: AcquireLock, stamp: CommandStamp, events: list[object]
@@ -163,7 +201,16 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             )
         clock = body.time - stamp.time
         lock.waiters[claimant] = _LockClaim(
-            *claimant, stamp.index, limit, body.node, clock, body.client_id
+            *claimant,
+            stamp.index,
+            limit,
+            body.node,
+            clock,
+            body.client_id,
+            stamp.time,
+            body.host,
+            body.pid,
+            body.warn_after,
         )
         self._locks[key] = lock
         self._index_claim(key, claimant)
@@ -198,9 +245,41 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             return AcquireCancelled(True)
         if claimant in lock.waiters:
             del lock.waiters[claimant]
+            lock.gave_up += 1
             self._unindex_claim(key, claimant)
             self._grant(key, stamp, events)  # The next waiters may be able to share the lock.
         return AcquireCancelled(False)
+
+    def _force_release(
+        self, body: ForceRelease, stamp: CommandStamp, events: list[object]
+    ) -> Result:
+        key = (body.namespace, body.name)
+        lock = self._locks.get(key) or _LockState()
+        owner = next((each for each in lock.owners.values() if each.number == body.token), None)
+        if owner is None:
+            state = "has a different holder" if lock.owners else "is free"
+            raise ConflictError(
+                f"lock {body.name!r} in the namespace {body.namespace!r} is not held with the "
+                f"fencing token {body.token} and {state}, so nothing was released; `microos locks` "
+                "lists the current holders",
+                reason="version",
+            )
+        claimant = (owner.session, owner.owner)
+        self._revoked[claimant] = owner.client_id
+        if len(self._revoked) > limits.FORCED_RELEASES:
+            del self._revoked[next(iter(self._revoked))]
+        held = f"held by {owner.node} (process {owner.pid} on {owner.host}), token {body.token}"
+        self.audit.append(
+            body.audit_context.record(
+                pack_position(stamp.epoch, stamp.index),
+                "force-release election" if body.namespace == LEADERS else "force-release lock",
+                lock_resource(*key),
+                f"{held}: {body.reason}" if body.reason else held,
+            )
+        )
+        events.append(LockLost(*key, *claimant, body.token, owner.node))
+        self._remove_owner(key, claimant, stamp, events)
+        return LockReleased(True)
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
@@ -219,6 +298,7 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                     del lock.waiters[claimant]
                     lost = LockLost(*key, session, number, FencingToken(0))
                 else:
+                    lock.gave_up = 0
                     lost = LockLost(*key, session, number, FencingToken(owner.number), owner.node)
                 events.append(lost)
                 changed[key] = None
@@ -229,8 +309,16 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     # Ownership changes.
 
     def _free(self, key: _Key, claimant: _Owner, stamp: CommandStamp, events: list[object]) -> None:
-        owner = self._locks[key].owners.pop(claimant)
+        owner = self._locks[key].owners[claimant]
         events.append(LockFreed(*key, *claimant, FencingToken(owner.number)))
+        self._remove_owner(key, claimant, stamp, events)
+
+    def _remove_owner(
+        self, key: _Key, claimant: _Owner, stamp: CommandStamp, events: list[object]
+    ) -> None:
+        lock = self._locks[key]
+        del lock.owners[claimant]
+        lock.gave_up = 0
         self._unindex_claim(key, claimant)
         self._grant(key, stamp, events)
 
@@ -248,9 +336,8 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
                 return
             del lock.waiters[claimant]
             token = self._next_token(stamp)
-            lock.owners[claimant] = msgspec.structs.replace(
-                waiter, number=token, granted=stamp.time
-            )
+            lock.owners[claimant] = msgspec.structs.replace(waiter, number=token, time=stamp.time)
+            lock.gave_up, self.granted_at = 0, stamp.time
             events.append(LockGranted(*key, *claimant, token, waiter.limit))
         if not lock.owners:
             del self._locks[key]
@@ -297,6 +384,32 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
             for owner in lock.owners.values()
         )
 
+    def is_revoked(self, session: SessionId, owner: int) -> bool:
+        """Return whether an owner has recently lost its lock to a forced release."""
+        return (session, owner) in self._revoked
+
+    def waiters(self, namespace: str, name: str, limit: int) -> tuple[LockWaiter, ...]:
+        """Return the first `limit` waiters of a lock."""
+        lock = self._locks.get((namespace, name))
+        claims = islice(lock.waiters.values(), limit) if lock else ()
+        return tuple(LockWaiter(each.node, each.host, each.pid, each.since) for each in claims)
+
+    def usage(self, log_time: float | None, unix_time: float) -> list[LockUsage]:
+        """Return the age of every lease, in no particular order. Cost: O(owners).
+
+        Args:
+            log_time: The current Raft log time in microseconds. If it is unknown, the ages are
+                computed from `unix_time` and are subject to clock skew.
+        """
+        found = []
+        for key, lock in self._locks.items():
+            for owner in lock.owners.values():
+                age = unix_time - owner.since if log_time is None else (log_time - owner.time) / 1e6
+                warn_after = math.inf if key[0] == LEADERS else owner.warn_after
+                info = _owner_info(key, lock, owner)
+                found.append(LockUsage(info, max(0.0, age), warn_after, lock.gave_up))
+        return found
+
     def leaders(self) -> dict[str, int]:
         """Return the fencing token of each election's leader. Cost: O(locks)."""
         return {
@@ -309,6 +422,13 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
     # Untrusted clients.
 
     def authorize(self, command: Command, access: Authorizer) -> None:
+        if isinstance(command, ForceRelease):
+            require_force_release(access, command.namespace, command.name)
+            client, context = actor.get(), command.audit_context
+            assert client is not None
+            access.require_own_name("unlock", context.node)
+            if context.by not in (access.actor(), client.source):
+                access.reject("unlock", "its audit record names another author")
         if not isinstance(command, AcquireLock):
             return  # A client may always give up the claims of its own session.
         name = lock_resource(command.namespace, command.name)
@@ -330,11 +450,16 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         for key, lock in self._locks.items():
             owners = tuple(lock.owners.values())
             if access.may_see("lock.read", lock_resource(*key)):
-                locks.append(_LockSnapshot(*key, owners, tuple(lock.waiters.values())))
+                locks.append(
+                    _LockSnapshot(*key, owners, tuple(lock.waiters.values()), lock.gave_up)
+                )
             elif own := tuple(owner for owner in owners if owner.client_id == client_id):
                 locks.append(_LockSnapshot(*key, own, ()))
         last_token = max((owner.number for lock in locks for owner in lock.owners), default=0)
-        return _LockTableSnapshot(FencingToken(last_token), tuple(locks))
+        revoked = tuple(each for each in self._revoked.items() if each[1] == client_id)
+        may_audit = bool(self._revoked) and access.has_scope("audit", ADMIN_READ)
+        audit = self.audit.tail(VIEW_AUDIT_RECORDS) if may_audit else None
+        return _LockTableSnapshot(FencingToken(last_token), tuple(locks), revoked, audit)
 
     def is_urgent_for(self, client_id: str) -> bool:
         """Only waiters are in a hurry, and a view per client and handover would be expensive."""
@@ -345,18 +470,23 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
 
     def dump(self) -> _LockTableSnapshot:
         locks = (
-            _LockSnapshot(*key, tuple(lock.owners.values()), tuple(lock.waiters.values()))
+            _LockSnapshot(
+                *key, tuple(lock.owners.values()), tuple(lock.waiters.values()), lock.gave_up
+            )
             for key, lock in self._locks.items()
         )
-        return _LockTableSnapshot(self._last_token, tuple(locks))
+        revoked = tuple(self._revoked.items())
+        return _LockTableSnapshot(self._last_token, tuple(locks), revoked, self.audit.snapshot())
 
     def load(self, state: _LockTableSnapshot) -> None:
         locks: dict[_Key, _LockState] = {}
+        self.audit = AuditTrail(limits.FORCED_RELEASES, state.audit)
+        self._revoked = dict(state.revoked)
         self._claims_by_session = {}
         self._last_token = state.last_token
         for frozen in state.locks:
             key = (frozen.namespace, frozen.name)
-            lock = locks[key] = _LockState()
+            lock = locks[key] = _LockState(gave_up=frozen.gave_up)
             for owner in frozen.owners:
                 lock.owners[owner.session, owner.owner] = owner
             for waiter in frozen.waiters:
@@ -387,6 +517,13 @@ class LockMachine(TypedMachine[Command, Result, _LockTableSnapshot]):
         assert max(tokens, default=0) <= self._last_token
         assert claim_count == sum(len(claims) for claims in self._claims_by_session.values())
         assert all(self._claims_by_session.values())
+        assert len(self._revoked) <= limits.FORCED_RELEASES
+
+
+def require_force_release(access: Authorizer, namespace: str, name: str) -> None:
+    """Raise `UnauthorizedError` unless the current actor may force the release of a lock."""
+    access.require_scope("unlock", "microos:lock:write")
+    access.require("lock.write", lock_resource(namespace, name))
 
 
 def _limit(lock: _LockState) -> int:
@@ -395,6 +532,15 @@ def _limit(lock: _LockState) -> int:
 
 
 def _owner_info(key: _Key, lock: _LockState, owner: _LockClaim) -> LockOwner:
-    since = (owner.clock + owner.granted) / 1e6
     token = FencingToken(owner.number)
-    return LockOwner(*key, owner.node, token, since, len(lock.waiters), owner.session, owner.owner)
+    return LockOwner(
+        *key,
+        owner.node,
+        token,
+        owner.since,
+        len(lock.waiters),
+        owner.session,
+        owner.owner,
+        owner.host,
+        owner.pid,
+    )

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from microos._base import limits
 from microos._base.types import FencingToken, SessionId
+from microos._security.access import AuditContext
 from microos.raft.machine import SessionEvent
 
 LEADERS = "microos.leader"
@@ -42,6 +43,12 @@ class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The current time on the owner's node, in microseconds of Unix time."""
     client_id: str = ""
     """The owner's node ID if it is an untrusted client, whose view must include its own claims."""
+    host: Annotated[str, Meta(max_length=limits.LABEL_LENGTH)] = ""
+    """The name of the owner's machine."""
+    pid: Annotated[int, Meta(ge=0)] = 0
+    """The owner's process ID."""
+    warn_after: Annotated[float, Meta(ge=0.0)] = 0.0
+    """Seconds for which the owner may hold the lock without being reported as stuck."""
 
 
 class ReleaseLock(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -61,7 +68,17 @@ class CancelAcquire(msgspec.Struct, frozen=True, array_like=True, tag=3):
     owner: int
 
 
-Command = AcquireLock | ReleaseLock | CancelAcquire
+class ForceRelease(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Take a lock away from the owner that holds it with this token, whatever its session."""
+
+    namespace: str
+    name: str
+    token: FencingToken
+    audit_context: AuditContext
+    reason: Annotated[str, Meta(max_length=limits.LOCK_REASON_LENGTH)] = ""
+
+
+Command = AcquireLock | ReleaseLock | CancelAcquire | ForceRelease
 
 # Results.
 
@@ -119,7 +136,7 @@ class LockFreed(_LockEvent, frozen=True):
 
 
 class LockLost(_LockEvent, frozen=True):
-    """A lock was lost because its owner's session ended. The token is 0 for a queued waiter."""
+    """The owner's session ended, or the lock was force-released. The token is 0 for a waiter."""
 
     node: str = ""
     """The name of the owner's node."""
@@ -154,3 +171,38 @@ class LockOwner(msgspec.Struct, frozen=True):
     """The ID of the session that keeps the lease alive."""
     owner: int
     """A number that distinguishes the owners within that session."""
+    host: str = ""
+    """The name of the owner's machine."""
+    pid: int = 0
+    """The owner's process ID on that machine."""
+
+
+class LockWaiter(msgspec.Struct, frozen=True):
+    """A task that is queued for a lock, or a candidate in an election. See `Sync.waiters`.
+
+    Example:
+        >>> waiter = microos.sync.LockWaiter("web-1", "host-a", 4711, 1767225600.0)
+        >>> print(f"{waiter.node} (process {waiter.pid} on {waiter.host})")
+        web-1 (process 4711 on host-a)
+    """
+
+    node: str
+    """The name of the waiter's node."""
+    host: str
+    """The name of the waiter's machine."""
+    pid: int
+    """The waiter's process ID on that machine."""
+    since: float
+    """When the waiter joined the queue, in Unix time according to its own clock."""
+
+
+class LockUsage(msgspec.Struct, frozen=True):
+    """How long an owner has held its lock, as input for health rules, metrics and the console."""
+
+    owner: LockOwner
+    age: float
+    """Seconds since the lock was granted to this owner."""
+    warn_after: float
+    """See `AcquireLock`. It is infinite for the leader of an election."""
+    gave_up: int
+    """The number of waiters that have left the queue since the lock last changed hands."""

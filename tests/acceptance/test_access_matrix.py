@@ -289,8 +289,15 @@ RESOURCES = [
     Resource(
         "lock",
         [lambda node: node.sync.owner(SECRET), lambda node: node.sync.owners()],
-        [lambda node: hold(node.sync.lock("other")), lambda node: hold(node.sync.leader("other"))],
-        {"locks": {}, "lock": {"name": "other"}},
+        [
+            lambda node: hold(node.sync.lock("other")),
+            lambda node: hold(node.sync.leader("other")),
+            lambda node: node.sync.force_release("other", 1),
+        ],
+        {"locks": {}, "lock": {"name": "other"}, "unlock": {"name": "other", "fencing_token": 1}},
+    ),
+    Resource(
+        "forced release", writes=[lambda node: node.sync.force_release("other", 1)], is_data=False
     ),
     Resource(
         "endpoint",

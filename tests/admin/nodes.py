@@ -60,7 +60,7 @@ from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
 from microos.router._statistics import EndpointStatistics, RouterStatistics
-from microos.sync._messages import LEADERS, LockOwner
+from microos.sync._messages import LEADERS, LockOwner, LockUsage, LockWaiter
 
 
 class FakeDiscovery:
@@ -288,6 +288,7 @@ class FakeSync:
         wait: float | None,
         limit: int = 1,
         shared: bool = False,
+        warn_after: float = 0.0,
     ) -> AsyncIterator[FakeLease]:
         if ttl == 13.0:
             raise ValueError("ttl must not be 13")
@@ -319,6 +320,12 @@ class FakeSync:
             token, session = FencingToken(1), SessionId(1)
             found.append(LockOwner(namespace, name, "a", token, 0.0, 2, session, 1))
         return tuple(found)
+
+    def _usage(self) -> list[LockUsage]:
+        return [LockUsage(owner, 5.0, 0.0, 0) for owner in self.owners()]
+
+    def waiters(self, name: str, *, namespace: str, limit: int) -> tuple[LockWaiter, ...]:
+        return (LockWaiter("b", "host", 7, 0.0),) * 2
 
     def lose(self, name: str) -> None:
         self.owned[name].cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -210,3 +211,20 @@ def test_a_block_is_cancelled_when_its_hung_event_loop_resumes(new_loop: Any) ->
 
     with blocking.open(settings=SETTINGS) as hub, asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(main())
+
+
+async def test_a_forced_release_ends_one_lease_like_an_expiry(app: App) -> None:
+    node, operator = await app.open(**NO_EXPIRY), await app.open()
+
+    async with node.sync.lock("stock") as unrelated:
+        with pytest.raises(LeaseLostError) as raised:
+            async with node.sync.lock("ledger") as lease:
+                owner = await app.eventually(lambda: operator.sync.owner("ledger"))
+                await operator.sync.force_release("ledger", owner.token)
+                await app.eventually(lambda: lease.lost)
+        unrelated.check()
+
+    assert (raised.value.reason, lease.lost) == ("revoked", "revoked")
+    assert (owner.host, owner.pid) == (os.uname().nodename, os.getpid())
+    async with operator.sync.lock("ledger", wait=0) as successor:
+        assert successor.token > lease.token

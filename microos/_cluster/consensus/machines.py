@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from microos._base.callbacks import do_nothing
+from microos._security.audit import AuditTrail
 from microos._cluster.telemetry import NodeTelemetry
 from microos.raft.machine import StateMachine
 
@@ -22,6 +23,8 @@ class MachineRegistry:
         """The numbers of the state machines that aren't replicated to clients and observers."""
         self.handlers: dict[int, Callable[[object], None]] = {}
         """Maps each state machine's number to its event handler."""
+        self.audit_trails: list[Callable[[], AuditTrail]] = []
+        """The trails that `node.auth.audit` includes. Restoring a snapshot replaces a trail."""
         self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
         self._on_cluster_replaced: list[Callable[[], None]] = []
 

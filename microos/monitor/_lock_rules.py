@@ -1,0 +1,67 @@
+"""The health rule for distributed locks.
+
+A lock is stuck if it is contended and none of its owners is recent, because a semaphore or a busy
+lock that changes hands always has a recent owner. Without contention, a lock harms nobody yet, so
+the threshold is much higher. Elections are exempt, because their `warn_after` is infinite.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from urllib.parse import urlencode
+
+from microos.monitor._findings import Finding, FindingLink, pluralize
+from microos.monitor._snapshot import ClusterSnapshot
+from microos.settings import SyncSettings
+from microos.sync._messages import LockUsage, lock_resource
+
+REPORTED_LOCKS_MAX = 20
+"""The number of stuck locks that are reported. A hung process may hold thousands."""
+
+
+def stuck_locks(usage: Iterable[LockUsage], settings: SyncSettings) -> list[tuple[LockUsage, bool]]:
+    """Return each stuck lock's oldest owner and whether it blocks others, most urgent first."""
+    locks: dict[tuple[str, str], list[LockUsage]] = {}
+    for each in sorted(usage, key=lambda each: -each.age):
+        locks.setdefault((each.owner.namespace, each.owner.name), []).append(each)
+    stuck = []
+    for owners in locks.values():
+        is_blocking = bool(owners[0].owner.waiters or owners[0].gave_up) and all(
+            each.age > max(each.warn_after, settings.stuck_after) for each in owners
+        )
+        threshold = settings.stuck_after if is_blocking else settings.stuck_after_uncontended
+        if overdue := [each for each in owners if each.age > max(each.warn_after, threshold)]:
+            stuck.append((overdue[0], is_blocking))
+    return sorted(stuck, key=lambda each: not each[1])
+
+
+def check_locks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    stuck = stuck_locks(snapshot.locks, snapshot.lock_settings)
+    for usage, is_blocking in islice(stuck, REPORTED_LOCKS_MAX):
+        owner = usage.owner
+        subject = lock_resource(owner.namespace, owner.name)
+        age = f"{usage.age:.0f} s" if usage.age < 120 else f"{usage.age / 60:.0f} min"
+        problem = (
+            f"lock {subject} has been held for {age} by {owner.node} (process {owner.pid} on "
+            f"{owner.host or 'an unknown host'})"
+        )
+        if is_blocking and owner.waiters:
+            problem += f", which blocks {pluralize(owner.waiters, 'waiter')}"
+        elif is_blocking:
+            problem += f", and {pluralize(usage.gave_up, 'waiter')} gave up"
+        command = ["microos", "unlock", owner.name, str(owner.token)]
+        if owner.namespace != "default":
+            command += ["--namespace", owner.namespace]
+        yield Finding(
+            "lock_held",
+            "warning",
+            "lock",
+            subject,
+            problem,
+            f"if the holder hangs, restart it or run `{shlex.join(command)}`; if it is meant to "
+            "hold the lock this long, pass `warn_after` when acquiring it",
+            since=snapshot.time - usage.age,
+            links=(FindingLink("Lock", f"#/locks?{urlencode({'name': owner.name})}"),),
+        )

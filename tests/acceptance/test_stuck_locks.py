@@ -1,0 +1,222 @@
+"""Finding a stuck lock and forcing its release, on simulated clusters."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+from microos._node.node import Node
+from microos._security.access import AuditContext
+from microos.errors import ConflictError, LeaseLostError, UnauthorizedError, UnavailableError
+from microos.settings import Settings
+from microos.sync._machine import LockMachine
+from microos.sync._messages import ForceRelease
+from tests.acceptance.test_client import start_client
+from tests.acceptance.test_untrusted_resources import run
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+
+class Holder:
+    """A task that acquires a lock and then hangs."""
+
+    def __init__(self, cluster: Cluster, node: Node, name: str, **options: Any) -> None:
+        self.token = 0
+        self.lost = ""
+        cluster.start_soon(partial(self._hold, node.sync.lock(name, **options)))
+
+    async def _hold(self, lock: Any) -> None:
+        try:
+            async with lock as lease:
+                self.token = lease.token
+                await trio.sleep_forever()
+        except (LeaseLostError, UnavailableError) as error:
+            self.lost = error.reason
+
+
+async def held(cluster: Cluster, node: Node, name: str, **options: Any) -> Holder:
+    holder = Holder(cluster, node, name, **options)
+    await cluster.wait_until(lambda: holder.token, 10.0)
+    return holder
+
+
+async def evict_a_hung_holder(cluster: Cluster, node: Node, other: Node, operator: Node) -> None:
+    hung = await held(cluster, node, "ledger", limit=2)
+    peer = await held(cluster, node, "ledger", limit=2)
+    unrelated = await held(cluster, node, "stock")
+    waiter = Holder(cluster, other, "ledger", limit=2, wait=math.inf)
+    await cluster.wait_until(lambda: operator.sync.waiters("ledger"), 10.0)
+    assert [each.node for each in operator.sync.waiters("ledger")] == [other.name]
+
+    for name, token in (("ledger", unrelated.token), ("free", hung.token)):
+        with pytest.raises(ConflictError, match="nothing was released"):
+            await operator.sync.force_release(name, token)
+    await operator.sync.force_release("ledger", hung.token, reason="it hangs")
+    await cluster.wait_until(lambda: hung.lost and waiter.token, 1.0)
+    with pytest.raises(ConflictError, match="different holder"):
+        await operator.sync.force_release("ledger", hung.token)
+    await cluster.sleep(2.0)
+
+    assert (hung.lost, peer.lost, unrelated.lost, waiter.lost) == ("revoked", "", "", "")
+    assert waiter.token > unrelated.token
+    (record,) = (each for each in cluster[2].auth.audit() if each.action == "force-release lock")
+    assert (record.node, record.target) == (operator.name, "ledger")
+    assert node.name in record.details and record.details.endswith(f"{hung.token}: it hangs")
+
+
+def test_a_forced_release_evicts_only_the_owner_with_that_token() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        await evict_a_hung_holder(cluster, client, cluster[1], cluster[0])
+
+    run_cluster(scenario, 4, first=3)
+
+
+def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        await evict_a_hung_holder(cluster, orders, orders, cluster[0])
+        owner = cluster[0].sync.owner("stock")
+        assert owner is not None
+        for client in (orders, intruder):
+            context = AuditContext(1, "orders", client.name)
+            command = ForceRelease("default", "stock", owner.token, context)
+            with pytest.raises(UnauthorizedError):
+                await client._kernel.log.execute(LockMachine, command, timeout=5.0)
+            assert not [*client.sync._machine.audit]
+
+        # The client's next view shows neither the grant nor the release, but it must not hang.
+        first = await held(cluster, cluster[0], "queue")
+        waiter = Holder(cluster, orders, "queue", wait=math.inf)
+        await cluster.wait_until(lambda: cluster[0].sync.waiters("queue"), 5.0)
+        await cluster.sleep(0.5)
+        handlers, number = orders._kernel.machines.handlers, LockMachine.number
+        on_event, handlers[number] = handlers[number], lambda event: None
+        await cluster[0].sync.force_release("queue", first.token)
+        skipped = cluster[0].sync.owners()[2]
+        await cluster[0].sync.force_release(skipped.name, skipped.token)
+        await cluster.sleep(2.0)
+        handlers[number] = on_event
+        await held(cluster, orders, "next view")
+        await cluster.wait_until(lambda: waiter.token > skipped.token, 5.0)
+
+    run(scenario, ["lock.write/*"])
+
+
+def test_a_holder_that_misses_the_forced_release_fails_when_it_leaves_the_block() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[(cluster.leader() + 1) % 3]
+        with pytest.raises(LeaseLostError, match="revoked"):
+            async with node.sync.lock("ledger") as lease:
+                node._kernel.machines.handlers.pop(LockMachine.number)
+                await node.sync.force_release("ledger", lease.token)
+                successor = await held(cluster, cluster[cluster.leader()], "ledger")
+        await cluster.sleep(1.0)
+        assert [each.token for each in node.sync.owners()] == [successor.token]
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.seeds(2)
+def test_only_evicted_owners_overlap_and_fencing_rejects_their_writes(seed: int) -> None:
+    inside: set[int] = set()
+    evicted: set[int] = set()
+    outcomes: dict[int, str] = {}
+    tokens: list[int] = []
+
+    async def work(cluster: Cluster, node: Node) -> None:
+        for _ in range(12):
+            with suppress(LeaseLostError):
+                async with node.sync.lock("ledger", wait=math.inf) as lease:
+                    assert inside <= evicted, "two simultaneous owners"
+                    assert lease.token > max(tokens, default=0) or lease.token in evicted
+                    tokens.append(lease.token)
+                    inside.add(lease.token)
+                    try:
+                        await cluster.sleep(0.03)
+                    finally:
+                        inside.remove(lease.token)
+            outcomes[lease.token] = lease.lost
+
+    async def evict(cluster: Cluster, released: list[int]) -> None:
+        while True:
+            await cluster.sleep(0.023)
+            if (owner := cluster[0].sync.owner("ledger")) and owner.token % 3:
+                evicted.add(owner.token)
+                with suppress(ConflictError):
+                    await cluster[0].sync.force_release("ledger", owner.token)
+                    released.append(owner.token)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        cluster.set_fault_profile(latency=0.005)
+        released: list[int] = []
+        cluster.start_soon(partial(evict, cluster, released))
+        async with trio.open_nursery() as nursery:
+            for node in (cluster[1], cluster[2], client):
+                nursery.start_soon(work, cluster, node)
+        await cluster.sleep(1.0)
+
+        revoked = {token for token, outcome in outcomes.items() if outcome == "revoked"}
+        assert revoked and revoked == outcomes.keys() & released
+        assert not cluster[0].sync.owners()
+
+    run_cluster(scenario, 4, first=3, seed=seed)
+
+
+def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
+    def busy(cluster: Cluster, name: str, **options: Any) -> Callable[[], Awaitable[None]]:
+        async def use() -> None:
+            while True:
+                async with cluster[1].sync.lock(name, wait=math.inf, **options):
+                    await cluster.sleep(2.0)
+
+        return use
+
+    async def reported(node: Node) -> dict[str, str]:
+        findings = await node.monitor.findings()
+        return {each.subject: each.problem for each in findings if each.check == "lock_held"}
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.shift_wall_clock(1, -100.0)
+        hung = await held(cluster, cluster[2], "hung")
+        await held(cluster, cluster[2], "unwanted")
+        await held(cluster, cluster[2], "pool", limit=2)
+        Holder(cluster, cluster[1], "hung")  # It gives up before the lock counts as stuck.
+        for number in (1, 2):
+            node = cluster[number]
+            Holder(cluster, node, "lifetime", wait=math.inf, warn_after=math.inf)
+            Holder(cluster, node, "election", wait=math.inf, namespace="microos.leader")
+            cluster.start_soon(busy(cluster, "busy"))
+            cluster.start_soon(busy(cluster, "pool", limit=2))
+        await cluster.sleep(18.0)
+        assert not await reported(cluster[0])
+
+        await cluster.sleep(4.0)
+        found = await reported(cluster[0])
+        assert [*found] == ["hung"]
+        assert "by n2" in found["hung"] and "1 waiter gave up" in found["hung"]
+        ages, waiters = await cluster[0]._kernel.telemetry.cluster_collectors["locks"](1.0)
+        assert {name: age > 20 for (name,), age in ages.samples} == {
+            "hung": True,
+            "unwanted": True,
+            "pool": True,
+            "busy": False,
+        }
+        assert dict(waiters.samples)["busy",] == 1
+
+        await cluster[0].sync.force_release("hung", hung.token)
+        await cluster.sleep(10.0)
+        assert {*await reported(cluster[0])} == {"unwanted", "pool"}
+
+    run_cluster(scenario, 3, settings=Settings.lan(sync={"stuck_after_uncontended": 30.0}))
