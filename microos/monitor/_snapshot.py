@@ -39,8 +39,7 @@ from microos.log._recent import LogLine
 from microos.metrics._history import History
 from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
-from microos.settings import MonitorSettings
-from microos.settings import SyncSettings
+from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
 

@@ -58,7 +58,6 @@ from microos.errors import (
 from microos.raft.composite import MachineRestored
 from microos.settings import SyncSettings
 from microos.sync._machine import LockMachine, require_force_release
-from microos.sync._metrics import lock_metrics
 from microos.sync._messages import (
     LEADERS,
     AcquireLock,
@@ -76,6 +75,7 @@ from microos.sync._messages import (
     ReleaseLock,
     lock_resource,
 )
+from microos.sync._metrics import lock_metrics
 
 RELEASE_TIMEOUT = 5.0
 """Seconds that `Lock.__aexit__` waits for the release to be committed.

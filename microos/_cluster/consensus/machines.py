@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from microos._base.callbacks import do_nothing
-from microos._security.audit import AuditTrail
 from microos._cluster.telemetry import NodeTelemetry
+from microos._security.audit import AuditTrail
 from microos.raft.machine import StateMachine
 
 M = TypeVar("M", bound=StateMachine)
