@@ -369,6 +369,18 @@ keys.
 EVENTS_PENDING_BYTES = 64 * MIB
 """The maximum total size of a consumer's unacknowledged events across all of its partitions."""
 
+EVENT_ERRORS_PER_PARTITION = 16
+"""The number of failing events per partition whose last error is recorded in the Raft log."""
+
+DEAD_LETTERS_LISTED = 2048
+"""The number of recent dead letters per group that can be listed, retried and skipped one by one.
+
+Older ones are still counted, and can be retried together with the rest of their topic.
+"""
+
+EVENT_AUDIT_RECORDS = 1000
+"""The number of audit records retained for retried and skipped events."""
+
 EVENTS_RUNNING = 64
 """The maximum number of events that one consumer handles concurrently."""
 

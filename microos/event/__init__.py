@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from microos.event._delegated import GroupInfo
     from microos.event._events import EventReader, Events, Topic
     from microos.event._machine import Retention
-    from microos.event._record import Event
+    from microos.event._record import Event, FailedEvent
     from microos.event._topic import StartPosition
     from microos.event._transient import Message, MessageReader
 
@@ -16,6 +16,7 @@ __all__ = [
     "Event",
     "EventReader",
     "Events",
+    "FailedEvent",
     "GroupInfo",
     "Message",
     "MessageReader",

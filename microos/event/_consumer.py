@@ -26,7 +26,7 @@ reread once the failed event has been handled, so one failing key can't block al
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from heapq import heapify, heappop, heappush
 from math import inf
 
@@ -34,7 +34,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos.event._group_machine import PartitionProgress, UnackedEvent
+from microos.event._group_machine import Intervention, PartitionProgress, UnackedEvent
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_GROUP,
@@ -417,11 +417,21 @@ class ConsumerCore:
         """When the next redelivery is due, on the node's clock."""
         return self._delayed[0][0] if self._delayed else inf
 
-    def take(self, now: float) -> list[EventDelivery | DeadLetter]:
+    def take(
+        self, now: float, interventions: Mapping[int, Intervention] | None = None
+    ) -> list[EventDelivery | DeadLetter]:
         """Return the deliveries and dead letters that are ready to be processed.
 
         The caller reports each outcome by calling `handled` or `failed`.
+
+        Args:
+            interventions: Identifies the events whose backoff an operator has cut short.
         """
+        if interventions:
+            for i, (_, position, event) in enumerate(self._delayed):
+                if position in interventions and event.attempts <= interventions[position].attempts:
+                    self._delayed[i] = now, position, event
+            heapify(self._delayed)
         while self._delayed and self._delayed[0][0] <= now:
             event = heappop(self._delayed)[2]
             event.due = -inf

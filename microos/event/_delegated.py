@@ -3,8 +3,9 @@
 | operation | why the client can't do it |
 |---|---|
 | publishing a dead letter | a consumer may lack write access, so it must not supply the event |
-| retrying dead letters | the events keep their origin, which a client may not claim as its own |
 | listing groups | its view contains only the groups in which it consumes |
+
+The operations on failing events and dead letters are delegated too (`_failures.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from microos._base import limits
 from microos._base.codec import Decoder
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
-from microos._security.access import Authorizer
 from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
@@ -32,7 +32,6 @@ from microos.event._topic import (
     may_see,
     rejecting_invalid_topics,
     require_read,
-    require_write,
 )
 from microos.event._transient import MessageFailed
 
@@ -60,6 +59,12 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """The number of events that the group hasn't handled yet, capped at 10,000."""
     failing: int
     """The number of unhandled events that have failed at least once and are being retried."""
+    stuck: int = 0
+    """How many of the failing events have failed repeatedly, rather than just transiently."""
+    dead_letters: int = 0
+    """The number of retained dead letters that have been neither retried nor skipped."""
+    service: str = ""
+    """The service that created the group."""
 
 
 class _DeadLetterRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -71,16 +76,11 @@ class _DeadLetterRequest(msgspec.Struct, frozen=True, array_like=True):
     reason: str
 
 
-class _RetryRequest(msgspec.Struct, frozen=True, array_like=True):
-    topic: str
-    timeout: Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
-
-
 class DelegatedOperations:
     """Both ends of the operations in the table above.
 
     Args:
-        publish_dead_letter, retry, list_groups: How a member performs each operation, once it has
+        publish_dead_letter, list_groups: How a member performs each operation, once it has
             been authorized.
     """
 
@@ -89,8 +89,7 @@ class DelegatedOperations:
         kernel: Kernel,
         store: EventStore,
         machine: GroupMachine,
-        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
-        retry: Callable[[str, float], Awaitable[int]],
+        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
         list_groups: Callable[[], Awaitable[list[GroupInfo]]],
     ) -> None:
         self._kernel = kernel
@@ -99,25 +98,14 @@ class DelegatedOperations:
         self._store = store
         self._machine = machine
         self._publish_dead_letter = publish_dead_letter
-        decode_count: Decoder[int] = Decoder(int)
         self._dead_letters = MemberQuery(
             kernel,
             "microos.event.dead_letter",
             Decoder[_DeadLetterRequest](_DeadLetterRequest),
-            decode_count,
+            Decoder[int](int),
             self._copy_event,
             final=RejectedError,
             authorize=self._authorize_dead_letter,
-        )
-        self._retries = MemberQuery(
-            kernel,
-            "microos.event.retry",
-            Decoder[_RetryRequest](_RetryRequest),
-            decode_count,
-            lambda request: retry(request.topic, request.timeout),
-            final=RejectedError,
-            wait=READ_WAIT,
-            authorize=self._authorize_retry,
         )
         self._groups = MemberQuery(
             kernel,
@@ -129,16 +117,18 @@ class DelegatedOperations:
             redact=self.visible_groups,
         )
 
-    async def publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
-        """Have a member copy an event to its dead letter topic."""
+    async def publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
+        """Have a member copy an event to its dead letter topic, like `_copy_event`."""
         stored, reason = letter.stored, letter.reason[: limits.EVENT_STRING_LENGTH]
         topic, partition = decode_record(stored.record).topic, stored.key % PARTITIONS
         request = _DeadLetterRequest(
             group, topic, stored.position, partition, letter.attempts, reason
         )
-        if not await self._dead_letters.query(request, self._clock.now() + READ_WAIT):
+        position = await self._dead_letters.query(request, self._clock.now() + READ_WAIT)
+        if not position:
             problem = f"event {stored.position:x} expired before it could be dead-lettered"
             self._kernel.runtime.observe("messages", MessageFailed(group, topic, problem))
+        return position
 
     def _authorize_dead_letter(self, request: _DeadLetterRequest) -> None:
         with rejecting_invalid_topics():
@@ -157,25 +147,13 @@ class DelegatedOperations:
             )
 
     async def _copy_event(self, request: _DeadLetterRequest) -> int:
-        """Publish a dead letter, and return 1, or 0 if there is no such event."""
+        """Publish a dead letter, and return its position, or 0 if there is no such event."""
         event_filter = EventFilter((request.topic,), 1 << request.partition)
         page = await self._store.read(request.position - 1, event_filter, until=self._clock.now())
         if not page.events or page.events[0].position != request.position:
             return 0
         letter = DeadLetter(page.events[0], request.attempts, request.reason)
-        await self._publish_dead_letter(request.group, letter)
-        return 1
-
-    async def retry(self, topic: str, timeout: float) -> int:
-        """Have a member run `Events.retry`."""
-        await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
-        request = _RetryRequest(topic, min(timeout, READ_WAIT))
-        return await self._retries.query(request, self._clock.now() + timeout + READ_WAIT)
-
-    def _authorize_retry(self, request: _RetryRequest) -> None:
-        with rejecting_invalid_topics():
-            check_topic(request.topic)
-        require_retry(self._access, request.topic)
+        return await self._publish_dead_letter(request.group, letter)
 
     async def groups(self) -> list[GroupInfo]:
         """Ask a member for the groups that this client may see."""
@@ -190,9 +168,3 @@ class DelegatedOperations:
             if (group.name in known and access.runs(known[group.name].service))
             or all(may_see(access, pattern) for pattern in group.patterns)
         ]
-
-
-def require_retry(access: Authorizer, topic: str) -> None:
-    """Raise `UnauthorizedError` unless the caller may republish a topic's dead letters."""
-    require_write(access, topic)
-    require_read(access, [topic + DEAD_LETTER_SUFFIX])

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from math import inf
-from typing import Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
 
@@ -29,16 +29,15 @@ from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
-from microos.event._delegated import DelegatedOperations, GroupInfo, require_retry
-from microos.event._group_machine import ConsumerGroup, DeleteGroup, GroupMachine
+from microos.event._delegated import DelegatedOperations, GroupInfo
+from microos.event._group_machine import ConsumerGroup, DeleteGroup, FailingAction, GroupMachine
 from microos.event._log import EventLog
 from microos.event._machine import Retention, SetRetention
 from microos.event._publisher import EventPublisher
 from microos.event._record import (
-    FAILED_ATTEMPTS,
-    FAILED_REASON,
     Event,
     EventRecord,
+    FailedEvent,
     StoredEvent,
     decode_event,
     decode_record,
@@ -60,6 +59,9 @@ from microos.event._topic import (
 )
 from microos.event._transient import MessageBus, MessageFailed
 
+if TYPE_CHECKING:
+    from microos.event._failures import EventFailures
+
 T = TypeVar("T")
 
 TIMEOUT = 5.0
@@ -80,7 +82,7 @@ class Events(Handle):
     `Service.on` and `durable=True`.
 
     Don't instantiate this class yourself. Reads can be cancelled without side effects, but if you
-    cancel `retry`, `delete_group` or `retention`, the change may still take effect.
+    cancel any other method, its change may still take effect.
 
     Example:
         >>> await node.event.topic("order.placed", int).publish(995, key="o-1", id="o-1")
@@ -114,9 +116,20 @@ class Events(Handle):
             self._store,
             self._consumer_groups.machine,
             self._publish_dead_letter,
-            self._retry,
             self._all_groups,
         )
+        self._name = name
+        self._handled_until: dict[str, tuple[ConsumerGroup, tuple[str, ...], int]] = {}
+        """For each group and its patterns, a position up to which it has no lag."""
+        if not kernel.settings.client:
+            _ = self._failures  # A member serves these operations to untrusted clients.
+
+    @cached_property
+    def _failures(self) -> EventFailures:
+        from microos.event._failures import EventFailures  # Few clients need this module.
+
+        machine, scan = self._consumer_groups.machine, partial(_PageIterator, self)
+        return EventFailures(self._kernel, self._store, machine, self._name, self._append, scan)
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -145,8 +158,8 @@ class Events(Handle):
 
     async def _append(
         self, topic: str, records: Sequence[EventRecord], timeout: float
-    ) -> list[str]:
-        """Append records in order, and return their event IDs.
+    ) -> list[int]:
+        """Append records in order, and return their positions.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
@@ -155,7 +168,7 @@ class Events(Handle):
             UncertainError: If a later batch fails after earlier ones were stored.
             MicroosError: Any error raised by `EventStore.publish`.
         """
-        ids: list[str] = []
+        positions: list[int] = []
         with self._kernel.telemetry.recorder.span(
             "publish", topic, durations=self._durations
         ) as span:
@@ -163,25 +176,30 @@ class Events(Handle):
             # Dead letters are also timestamped with the current time, so that they appear in
             # queries for recent events.
             now = int(self._clock.wall() * 1e6)
-            records = [msgspec.structs.replace(record, time=now, span=packed) for record in records]
+            # They keep their span, whose trace contains the failed attempts.
+            keeps_span = topic.endswith(DEAD_LETTER_SUFFIX)
+            records = [
+                msgspec.structs.replace(record, time=now, span=(keeps_span and record.span) or packed)
+                for record in records
+            ]
             for part in in_batches(map(encode, records), lambda record: (record,)):
                 try:
                     published = await self._store.publish(part, timeout=timeout)
                 except MicroosError as error:
-                    if not ids:
+                    if not positions:
                         raise
                     raise UncertainError(
-                        f"only the first {len(ids)} of {len(records)} events published to "
+                        f"only the first {len(positions)} of {len(records)} events published to "
                         f"{topic!r} were acknowledged: {error}; republish the remaining events",
-                        stored=len(ids),
+                        stored=len(positions),
                     ) from error
                 repeated = frozenset(published.repeated)
                 for i, position in enumerate(published.positions):
-                    record = records[len(ids)]
-                    ids.append(effective_id(record, position))
+                    record = records[len(positions)]
+                    positions.append(position)
                     if i not in repeated and not original_id(record):
                         self._messages.forward_event(record.topic, _message_payload(record), packed)
-        return ids
+        return positions
 
     def _record(
         self,
@@ -245,19 +263,118 @@ class Events(Handle):
         origin = origin or self._origin
         return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
 
-    async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> None:
-        """Publish a dead letter for an event that `group` failed to handle."""
+    async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
+        """Publish a dead letter, and return its position, or 0 if the event has expired."""
         if self._kernel.local.is_untrusted:
-            await self._delegated.publish_dead_letter(group, letter)
-            return
+            return await self._delegated.publish_dead_letter(group, letter)
         record = letter.record(group)
-        await self._append(record.topic, [record], TIMEOUT)
+        (position,) = await self._append(record.topic, [record], TIMEOUT)
+        return position
+
+    # Failing events and dead letters.
+
+    async def failing(
+        self, group: str, *, limit: int = 100, timeout: float = inf
+    ) -> list[FailedEvent]:
+        """Return the events that a consumer group has failed to handle and is still retrying.
+
+        Unless its handler is unordered, each of these events blocks the later events with its key.
+        Events that the caller isn't authorized to read are omitted.
+
+        Args:
+            group: The name of the group.
+            limit: The maximum number of events to return, 100 by default. The result is also
+                truncated once it reaches 8 MiB.
+            timeout: Seconds to wait for the result. By default there is no limit.
+
+        Returns:
+            The failing events, oldest first.
+
+        Raises:
+            RejectedError: If there is no such group.
+            UnauthorizedError: If the caller isn't allowed to read the group's topics.
+            UnavailableError: If the timeout expires or the event store is unreachable.
+        """
+        with self._read_timeout("failing", timeout):
+            return await self._failures.find(group, limit, is_dead=False)
+
+    async def dead_letters(
+        self, group: str, *, limit: int = 100, timeout: float = inf
+    ) -> list[FailedEvent]:
+        """Return a consumer group's dead letters that have been neither retried nor skipped.
+
+        Only the group's latest 2,048 dead letters are considered, and those that the caller isn't
+        authorized to read are omitted.
+
+        Args:
+            group, limit, timeout: As for `failing`.
+
+        Returns:
+            The dead letters, oldest first.
+
+        Raises:
+            RejectedError, UnauthorizedError, UnavailableError: As for `failing`.
+        """
+        with self._read_timeout("dead_letters", timeout):
+            return await self._failures.find(group, limit, is_dead=True)
+
+    async def retry_one(self, group: str, id: str, *, timeout: float = TIMEOUT) -> bool:
+        """Redeliver a failing event without waiting for its backoff, or republish a dead letter.
+
+        This method doesn't wait for the handler. If the group has no consumers, the event is
+        delivered once one starts. The request is recorded in the audit log.
+
+        Args:
+            group: The name of the group.
+            id: The `FailedEvent.id`.
+            timeout: Seconds to wait for each change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was nothing to do, because the event has already been handled, retried,
+            skipped or dead-lettered.
+
+        Raises:
+            ValueError: If `id` is malformed.
+            RejectedError: If there is no such group.
+            UnauthorizedError: If the caller lacks the scope `microos:event:write`, or may not read
+                the event. Republishing a dead letter also requires write access to its topic.
+            NoQuorumError, UncertainError, LimitError: As for `Topic.publish`. It is safe to call
+                this method again.
+        """
+        return await self._failures.resolve(group, id, "retry", timeout)
+
+    async def skip(
+        self, group: str, id: str, *, dead_letter: bool = False, timeout: float = TIMEOUT
+    ) -> bool:
+        """Give up on a failing event, so that its key moves on, or discard a dead letter.
+
+        An attempt that is already running is allowed to finish. If the group has no consumers, the
+        next one to start skips the event. Other groups are unaffected, and the event stays in the
+        log until it expires. The request is recorded in the audit log.
+
+        Args:
+            group: The name of the group.
+            id: The `FailedEvent.id`.
+            dead_letter: If true, keep a failing event as a dead letter, so that you can retry it
+                later. By default it is acknowledged as if it had been handled.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was nothing to do, as for `retry_one`.
+
+        Raises:
+            ConflictError: If the dead letter is being retried.
+            ValueError, RejectedError, UnauthorizedError, NoQuorumError, UncertainError: As for
+                `retry_one`.
+        """
+        action: FailingAction = "dead-letter" if dead_letter else "skip"
+        return await self._failures.resolve(group, id, action, timeout)
 
     async def retry(self, topic: str, *, timeout: float = TIMEOUT) -> int:
         """Republish the dead letters of a topic.
 
         Each event is redelivered only to the consumer group that failed to handle it. Dead letters
-        that have already been retried are skipped.
+        that have already been retried or skipped are left out.
 
         Args:
             topic: The topic name, with or without the `.dlq` suffix.
@@ -273,29 +390,7 @@ class Events(Handle):
             NoQuorumError, UncertainError, LimitError: As for `Topic.publish`.
         """
         check_topic(topic)
-        topic = topic.removesuffix(DEAD_LETTER_SUFFIX)
-        require_retry(self._access, topic)
-        if self._kernel.local.is_untrusted:
-            return await self._delegated.retry(topic, timeout)
-        return await self._retry(topic, timeout)
-
-    async def _retry(self, topic: str, timeout: float) -> int:
-        letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
-        first = await self._store.search(letters, limit=1)
-        if not first.events:
-            return 0
-        done = {
-            record.id
-            async for page in _PageIterator(self, EventFilter((topic,)), first.events[0].position)
-            for found in page
-            if original_id(record := decode_record(found.record))
-        }
-        count = 0
-        async for page in _PageIterator(self, letters):
-            redeliveries = [_redelivery_record(found, topic) for found in page]
-            records = [record for record in redeliveries if record.id not in done]
-            count += len(await self._append(topic, records, timeout))
-        return count
+        return await self._failures.retry_topic(topic.removesuffix(DEAD_LETTER_SUFFIX), timeout)
 
     # Reading.
 
@@ -477,27 +572,31 @@ class Events(Handle):
             return self._delegated.visible_groups(await self._all_groups())
 
     async def _all_groups(self) -> list[GroupInfo]:
-        found = sorted(self._consumer_groups.machine.groups.items())
-        return [await self._group_info(name, group) for name, group in found]
+        groups = self._failures.summarize(await self._failures.first_position())
+        known = self._consumer_groups.machine.groups
+        self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
+        return [msgspec.structs.replace(each, lag=await self._lag(each.name)) for each in groups]
 
-    async def _group_info(self, name: str, group: ConsumerGroup) -> GroupInfo:
+    async def _lag(self, name: str) -> int:
+        group = self._consumer_groups.machine.groups.get(name)
+        if group is None:
+            return 0
         progress = [partition.progress for partition in group.partitions]
-        # An attempt that is still running doesn't count as a failure.
-        pending = {
-            event.position: event.attempts - event.is_running
-            for each in progress
-            for event in each.pending
-        }
         after = min(until for each in progress for _, until in ((0, each.position), *each.lagging))
-        lag = sum(position <= after for position in pending)
-        is_handled = group.progress()
-        async for page in _PageIterator(self, group.event_filter(), after):
-            lag += sum(not is_handled(found.position, found.key) for found in page)
-            if lag >= LAG_MAX:
+        # The offsets of idle partitions are rarely committed, so resume where the last scan ended.
+        scanned, patterns, until = self._handled_until.get(name, (None, (), 0))
+        if scanned is group and patterns == group.patterns:
+            after = max(after, until)
+        lag = sum(event.position <= after for each in progress for event in each.pending)
+        is_handled, patterns, unread = group.progress(), group.patterns, 0
+        pages = _PageIterator(self, group.event_filter(), after)
+        async for page in pages:
+            unread += sum(not is_handled(found.position, found.key) for found in page)
+            if not (unread or pages.missing):
+                self._handled_until[name] = group, patterns, pages.position
+            if lag + unread >= LAG_MAX:
                 break
-        nodes = tuple(member.node for _, member in group.consumers)
-        failing = sum(attempts > 0 for attempts in pending.values())
-        return GroupInfo(name, group.patterns, nodes, min(lag, LAG_MAX), failing)
+        return min(lag + unread, LAG_MAX)
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
@@ -712,7 +811,8 @@ class Topic(Handle, Generic[T]):
 
     async def _store(self, records: Sequence[EventRecord], timeout: float) -> list[str]:
         self._events._require_write(self.name)
-        return await self._events._append(self.name, records, timeout)
+        positions = await self._events._append(self.name, records, timeout)
+        return list(map(effective_id, records, positions))
 
     @any_thread
     def subscribe(
@@ -810,7 +910,8 @@ class _PageIterator:
     def __init__(self, events: Events, event_filter: EventFilter, after: int = 0) -> None:
         self._events = events
         self._filter = event_filter
-        self._after = after
+        self.position = after
+        self.missing = 0
         self._end: int | None = None
 
     def __aiter__(self) -> _PageIterator:
@@ -819,10 +920,11 @@ class _PageIterator:
     async def __anext__(self) -> tuple[StoredEvent, ...]:
         if self._end is None:
             self._end = await self._events._store.end()
-        if self._after >= self._end:
+        if self.position >= self._end:
             raise StopAsyncIteration
-        page = await self._events._read(self._after, self._filter)
-        self._after = page.position
+        page = await self._events._read(self.position, self._filter)
+        self.position = page.position
+        self.missing += page.missing
         return page.events
 
 
@@ -834,17 +936,6 @@ def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
     if log is None:
         return RemoteLog(kernel, EventPublisher(kernel))
     return log
-
-
-def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:
-    """Return the record that redelivers a dead letter to the group that failed to handle it."""
-    record = decode_record(dead.record)
-    metadata = dict(record.metadata)
-    for name in (FAILED_REASON, FAILED_ATTEMPTS):
-        metadata.pop(name, None)
-    return msgspec.structs.replace(
-        record, topic=topic, id=f"{dead.position:x}/again", metadata=metadata
-    )
 
 
 def _message_payload(record: EventRecord) -> bytes:

@@ -19,18 +19,28 @@ of its session isn't counted as a crash.
 A group belongs to the service that created it. Trusted nodes may share a group between services,
 but not if the creator or the joining consumer is an untrusted client.
 
+Commits also carry the errors of failed attempts and the positions of new dead letters, so that an
+event leaves the list of failing events and enters that of dead letters in one step. An operator
+never changes an offset directly, because the partition's owner may be running the handler:
+
+    failing event  ─ retry, skip ─▶ `Intervention`, which the current or next owner carries out
+    dead letter    ─ skip ─▶ skipped
+                   └ retry ▶ retrying ─ republished ▶ retried
+
 This state machine never accesses the events themselves, so consumer groups work with any event
 store.
 """
 
 from collections.abc import Callable
-from typing import Annotated
+from math import inf
+from typing import Annotated, Literal
 
 import msgspec
 
 from microos._base import limits
-from microos._base.types import SessionId
-from microos._security.access import Authorizer, current_client
+from microos._base.types import SessionId, pack_position
+from microos._security.access import ADMIN_READ, Authorizer, current_client
+from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
@@ -44,6 +54,10 @@ _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+_Time = Annotated[float, msgspec.Meta(ge=0, lt=1 << 37)]
+
+FailingAction = Literal["retry", "skip", "dead-letter"]
+DeadLetterState = Literal["unresolved", "retrying", "retried", "skipped"]
 
 
 class UnackedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -78,6 +92,31 @@ class PartitionProgress(msgspec.Struct, frozen=True, array_like=True):
         tuple[tuple[int, _Position], ...], msgspec.Meta(max_length=4 * limits.EVENTS_PENDING)
     ] = ()
     """The hashes of keys that lag behind `position`, each with its own offset."""
+
+
+class FailedAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The latest failure of an event."""
+
+    position: _Position
+    partition: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS)]
+    topic: _Text
+    error: _Text
+    time: _Time
+    """The Unix time of the failure, according to the consumer."""
+    is_final: bool = False
+    """Whether the event has no attempts left, but its dead letter was rejected."""
+    since: _Time = 0.0
+    """The `time` of the event's first failure, which the state machine fills in."""
+
+
+class NewDeadLetter(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A dead letter that a consumer has published."""
+
+    position: _Position
+    topic: _Text
+    """The topic of the original event."""
+    original: _Position
+    """The position of the original event."""
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -115,6 +154,13 @@ class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     progress: Annotated[tuple[PartitionProgress, ...], msgspec.Meta(max_length=PARTITIONS)]
     still_owned: Annotated[tuple[int, ...], msgspec.Meta(max_length=PARTITIONS)] | None = None
     """The partitions that the consumer may still be processing. Set only during shutdown."""
+    failures: Annotated[
+        tuple[FailedAttempt, ...],
+        msgspec.Meta(max_length=PARTITIONS * limits.EVENT_ERRORS_PER_PARTITION),
+    ] = ()
+    dead_letters: Annotated[
+        tuple[NewDeadLetter, ...], msgspec.Meta(max_length=2 * PARTITIONS * limits.EVENTS_PENDING)
+    ] = ()
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -123,21 +169,51 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
     group: _Name
 
 
+class EventOperator(msgspec.Struct, frozen=True, array_like=True):
+    """Who retries or skips an event, for the audit log."""
+
+    time: _Time
+    actor: str
+    node: str
+
+
+class ResolveFailing(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Ask the owner of a failing event's partition to retry or skip the event."""
+
+    group: _Name
+    position: _Position
+    action: FailingAction
+    by: EventOperator
+
+
+class ResolveDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Move some of a group's dead letters to a new state, unless they are already resolved."""
+
+    group: _Name
+    topic: _Text
+    positions: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENTS_PER_CHUNK)]
+    """In ascending order."""
+    state: DeadLetterState
+    by: EventOperator
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
     has_created: bool = False
     """Whether the command created its group."""
+    accepted: tuple[int, ...] = ()
+    """The positions for which a `ResolveFailing` or `ResolveDeadLetters` took effect."""
 
 
-Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup
+Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup | ResolveFailing | ResolveDeadLetters
 
 ConsumerId = tuple[SessionId, int]
 """A session and the consumer's number within it."""
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """A group's consumers or partition assignment changed."""
+    """A group's consumers, partition assignment or interventions changed."""
 
     group: str
 
@@ -160,6 +236,83 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     is_stopping: bool = False
 
 
+class Intervention(msgspec.Struct, frozen=True, array_like=True):
+    """An operator's request concerning a failing event, which its consumer has yet to carry out."""
+
+    action: FailingAction
+    attempts: int
+    """The request stands until the event is acknowledged or has had more attempts than this."""
+    error: str = ""
+    """The event's last error, for its dead letter."""
+
+
+class _UnlistedLetters(msgspec.Struct, array_like=True):
+    first: int
+    last: int
+    count: int = 0
+
+
+class GroupFailures(msgspec.Struct, array_like=True):
+    """The errors of a group's failing events, and the state of its dead letters."""
+
+    errors: dict[int, dict[int, FailedAttempt]] = {}
+    """By partition and position."""
+    letters: dict[int, tuple[str, DeadLetterState]] = {}
+    """The topic and state of the latest dead letters, by position."""
+    evicted_until: int = 0
+    """The highest position that has been evicted from `letters`."""
+    unlisted: dict[str, _UnlistedLetters] = {}
+    """The range of each topic's dead letters that were still unresolved when they were evicted."""
+
+    def unresolved(self, first: int) -> list[tuple[int, str]]:
+        """Return the positions and topics of the listed dead letters from position `first` on."""
+        return [
+            (position, topic)
+            for position, (topic, state) in self.letters.items()
+            if position >= first and state in ("unresolved", "retrying")
+        ]
+
+    def count(self, first: int) -> int:
+        """Count the unresolved dead letters. A partly expired unlisted range counts in full."""
+        unlisted = sum(each.count for each in self.unlisted.values() if each.last >= first)
+        return len(self.unresolved(first)) + unlisted
+
+    def add(self, position: int, topic: str, state: DeadLetterState) -> None:
+        """Record a dead letter, unless it is already known."""
+        self.letters.setdefault(position, (topic, state))
+        if len(self.letters) <= limits.DEAD_LETTERS_LISTED:
+            return
+        position = next(iter(self.letters))
+        topic, state = self.letters.pop(position)
+        self.evicted_until = max(self.evicted_until, position)
+        if state in ("unresolved", "retrying"):
+            old = self.unlisted.pop(topic, _UnlistedLetters(position, position))
+            self.unlisted[topic] = _UnlistedLetters(
+                min(old.first, position), max(old.last, position), old.count + 1
+            )
+            if len(self.unlisted) > limits.DEAD_LETTERS_LISTED:
+                del self.unlisted[next(iter(self.unlisted))]
+
+    def resolve(self, position: int, topic: str, state: DeadLetterState) -> bool:
+        """Change the state of a dead letter, and return whether its current state allows that."""
+        if position > self.evicted_until:
+            self.add(position, topic, "unresolved")  # Its consumer may not have committed yet.
+        if position in self.letters:
+            topic, before = self.letters[position]
+            if before in ("retried", "skipped") or (before, state) == ("retrying", "skipped"):
+                return False
+            self.letters[position] = topic, state
+            return True
+        unlisted = self.unlisted.get(topic)
+        if state == "skipped" or not (unlisted and unlisted.first <= position <= unlisted.last):
+            return False
+        if state == "retried":
+            unlisted.first, unlisted.count = position + 1, max(1, unlisted.count - 1)
+            if position == unlisted.last:
+                del self.unlisted[topic]
+        return True
+
+
 class ConsumerGroup(msgspec.Struct, array_like=True):
     """The replicated state of one consumer group."""
 
@@ -174,6 +327,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The service that created the group."""
     is_untrusted: bool = False
     """Whether an untrusted client created the group, and so chose its first offsets."""
+    interventions: dict[int, Intervention] = {}
+    """By the position of the failing event."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -222,6 +377,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
+    failures: dict[str, GroupFailures] = {}
+    audit: AuditSnapshot = AuditSnapshot()
 
 
 class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
@@ -231,7 +388,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     name = "consumer groups"
 
     def __init__(self) -> None:
-        self.groups: dict[str, ConsumerGroup] = {}
+        self.load(_GroupSnapshot())
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
@@ -248,6 +405,10 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 self._commit_offsets((session, command.consumer), command, events)
             case DeleteGroup(name):
                 self._delete(name)
+            case ResolveFailing() if command.group in self.groups:
+                return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
+            case ResolveDeadLetters() if command.group in self.groups:
+                return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
         return GroupCommandApplied()
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
@@ -271,6 +432,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 body.service,
                 bool(body.client_id),
             )
+            self.failures[body.group] = GroupFailures()
         # `authorize` can't decide this, because it may run before the group has been created.
         if group.service != body.service and (group.is_untrusted or body.client_id):
             raise UnauthorizedError(
@@ -305,6 +467,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if group is None or state is None or body.number <= state.last_commit:
             return  # The commit is stale, or the consumer is no longer in the group.
         state.last_commit = body.number
+        self._record_failures(consumer, body, group)
         has_released = False
         for progress in body.progress:
             partition = group.partitions[progress.partition]
@@ -322,6 +485,80 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         if has_released:
             self._rebalance(body.group, events)
 
+    def _record_failures(
+        self, consumer: ConsumerId, body: CommitOffsets, group: ConsumerGroup
+    ) -> None:
+        """Apply a commit's errors and dead letters, and forget the events that it acknowledges."""
+        failures, interventions = self.failures[body.group], group.interventions
+        for letter in body.dead_letters:
+            # An operator may have skipped the event while its dead letter was being published.
+            wanted = interventions.get(letter.original)
+            is_skipped = wanted is not None and wanted.action == "skip"
+            failures.add(letter.position, letter.topic, "skipped" if is_skipped else "unresolved")
+        if not (failures.errors or body.failures or interventions):
+            return
+        changed = {
+            each.partition: group.partitions[each.partition].progress for each in body.failures
+        }
+        changed |= {each.partition: each for each in body.progress}
+        for number, progress in changed.items():
+            partition = group.partitions[number]
+            if partition.owner != consumer:
+                continue
+            attempts = {event.position: event.attempts for event in progress.pending}
+            before = failures.errors.pop(number, {})
+            errors = {position: each for position, each in before.items() if position in attempts}
+            for new in body.failures:
+                has_room = new.position in errors or len(errors) < limits.EVENT_ERRORS_PER_PARTITION
+                if new.partition == number and new.position in attempts and has_room:
+                    since = errors[new.position].since if new.position in errors else new.time
+                    errors[new.position] = msgspec.structs.replace(new, since=since)
+            if errors:
+                failures.errors[number] = errors
+            for event in partition.progress.pending:
+                wanted = interventions.get(event.position)
+                if wanted is not None and attempts.get(event.position, inf) > wanted.attempts:
+                    del interventions[event.position]
+
+    def _intervene(
+        self, body: ResolveFailing, stamp: CommandStamp, events: list[object]
+    ) -> tuple[int, ...]:
+        group = self.groups[body.group]
+        event, error = self.failing(body.group).get(body.position, (None, None))
+        earlier = group.interventions.get(body.position)
+        if event is None or (earlier is not None and earlier.action == body.action):
+            return ()
+        attempts = event.attempts if body.action == "retry" else 1 << 32
+        text = "" if error is None else error.error
+        group.interventions[body.position] = Intervention(body.action, attempts, text)
+        events.append(GroupChanged(body.group))
+        self._audit(body, f"{body.action} event", f"event {body.position:x}", stamp)
+        return (body.position,)
+
+    def _resolve_dead_letters(
+        self, body: ResolveDeadLetters, stamp: CommandStamp
+    ) -> tuple[int, ...]:
+        failures = self.failures[body.group]
+        accepted = tuple(p for p in body.positions if failures.resolve(p, body.topic, body.state))
+        # A retry is audited before its events are republished, which a crash might prevent later.
+        if accepted and body.state in ("retrying", "skipped"):
+            action = "skip dead letter" if body.state == "skipped" else "retry dead letter"
+            others = f" and {len(accepted) - 1} more" if accepted[1:] else ""
+            self._audit(body, action, f"event {accepted[0]:x}{others} of {body.topic}", stamp)
+        return accepted
+
+    def _audit(
+        self,
+        body: ResolveFailing | ResolveDeadLetters,
+        action: str,
+        details: str,
+        stamp: CommandStamp,
+    ) -> None:
+        by, revision = body.by, pack_position(stamp.epoch, stamp.index)
+        self.operator_audit.append(
+            AuditRecord(by.time, by.actor, by.node, action, body.group, details, revision)
+        )
+
     def _delete(self, name: str) -> None:
         group = self.groups.get(name)
         if group is not None and group.consumers:
@@ -330,6 +567,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 reason="exists",
             )
         self.groups.pop(name, None)
+        self.failures.pop(name, None)
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
@@ -405,6 +643,22 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             return {}
         return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
 
+    def failing(self, name: str) -> dict[int, tuple[UnackedEvent, FailedAttempt | None]]:
+        """Return a group's failing events by position, with their errors if these are recorded.
+
+        Events that an operator has skipped are omitted, even if no consumer has acted on that yet.
+        """
+        group, errors, found = self.groups[name], self.failures[name].errors, {}
+        for number, partition in enumerate(group.partitions):
+            for event in partition.progress.pending:
+                error = errors.get(number, {}).get(event.position)
+                wanted = group.interventions.get(event.position)
+                # An attempt that is still running doesn't count as a failure.
+                has_failed = error is not None or event.attempts > event.is_running
+                if has_failed and (wanted is None or wanted.action == "retry"):
+                    found[event.position] = event, error
+        return found
+
     # Untrusted clients.
 
     def authorize(self, command: Command, access: Authorizer) -> None:
@@ -422,6 +676,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 require_read(access, group.patterns)
             case DeleteGroup():
                 self.authorize_deletion(command.group, access)
+            case ResolveFailing() | ResolveDeadLetters():
+                super().authorize(command, access)  # A member must check the event's topic.
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""
@@ -433,22 +689,26 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
 
     def view(self, access: Authorizer) -> _GroupSnapshot:
         """Return the groups in which a client consumes. It asks a member about the others."""
-        client_id = current_client()
+        client_id, may_audit = current_client(), access.has_scope("audit", ADMIN_READ)
         return _GroupSnapshot(
             {
                 name: group
                 for name, group in self.groups.items()
                 if any(state.client_id == client_id for _, state in group.consumers)
-            }
+            },
+            audit=self.operator_audit.tail(100 if may_audit else 0),
         )
 
     # Snapshots and invariants.
 
     def dump(self) -> _GroupSnapshot:
-        return _GroupSnapshot(self.groups)
+        return _GroupSnapshot(self.groups, self.failures, self.operator_audit.snapshot())
 
     def load(self, state: _GroupSnapshot) -> None:
-        self.groups = dict(state.groups)
+        self.operator_audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
+        self.groups: dict[str, ConsumerGroup] = dict(state.groups)
+        self.failures = {name: state.failures.get(name, GroupFailures()) for name in self.groups}
+        """By group name. These are kept apart from the groups, which clients receive as views."""
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(groups + consumers)."""

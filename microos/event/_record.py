@@ -72,6 +72,50 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     """The number of this delivery attempt within the consumer group, starting at 1."""
 
 
+class FailedEvent(msgspec.Struct, frozen=True):
+    """A failing event or a dead letter, as returned by `Events.failing` and `Events.dead_letters`.
+
+    Example:
+        >>> refunds = microos.Service("refunds")
+        >>> @refunds.on("refund.requested", group="refunds", durable=True, attempts=1)
+        ... async def refund(order: dict) -> None:
+        ...     order["iban"]
+        >>> await node.event.topic("refund.requested").publish({"total": 995}, id="r-1")
+        'r-1'
+        >>> while not (letters := await node.event.dead_letters("refunds")):
+        ...     await asyncio.sleep(0.1)
+        >>> letters[0].event_id, letters[0].value, letters[0].attempts
+        ('r-1', {'total': 995}, 1)
+    """
+
+    id: str
+    """Identifies this failure to `Events.retry_one` and `Events.skip`.
+
+    An event gets a new ID each time it is dead-lettered, so a repeated request never affects a
+    later failure.
+    """
+    topic: str
+    """The topic that the event was published to, without the `.dlq` suffix."""
+    attempts: int
+    """The number of failed delivery attempts."""
+    error: str
+    """The error of the last attempt."""
+    time: float
+    """The Unix time of the last failure, or 0 if it wasn't recorded."""
+    event_id: str = ""
+    """The `Event.id` that the handler saw."""
+    key: str = ""
+    """The partition key, or an empty string."""
+    value: Any = None
+    """The decoded payload."""
+    origin: str = ""
+    """The name of the service or node that published the event."""
+    trace: str = ""
+    """The hexadecimal ID of the trace that contains the failed attempts."""
+    is_available: bool = False
+    """False if the event has expired or can't be read, which leaves the five fields above empty."""
+
+
 class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event as it is encoded in the log. Its position is stored separately."""
 

@@ -34,6 +34,7 @@ from math import inf
 import msgspec
 import trio
 
+from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.types import NodeId
@@ -53,14 +54,18 @@ from microos.event._consumer import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._group_machine import (
     Command,
     CommitOffsets,
+    FailedAttempt,
     GroupChanged,
     GroupCommandApplied,
     GroupMachine,
+    Intervention,
     JoinGroup,
     LeaveGroup,
+    NewDeadLetter,
 )
 from microos.event._record import (
     FAILED_GROUP,
+    PARTITIONS,
     EventRecord,
     StoredEvent,
     build_event,
@@ -143,7 +148,8 @@ class ConsumerGroups:
 
     Args:
         name: The name of this node.
-        publish_dead_letter: Called with a group name and a dead letter to publish.
+        publish_dead_letter: Called with a group name and a dead letter to publish. Returns the
+            dead letter's position, or 0 if the event has expired.
     """
 
     def __init__(
@@ -151,7 +157,7 @@ class ConsumerGroups:
         kernel: Kernel,
         store: EventStore,
         name: str,
-        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[None]],
+        publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
     ) -> None:
         self.kernel = kernel
         self.store = store
@@ -311,6 +317,11 @@ class GroupConsumer:
         self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}
         """The attempts in progress, by event position."""
+        self._interventions: dict[int, Intervention] = {}
+        self._failures: dict[int, dict[int, FailedAttempt]] = {}
+        """The errors to report with the next commit, by partition and position."""
+        self._dead_letters: list[NewDeadLetter] = []
+        """The dead letters to report with the next commit, which acknowledges their events."""
         self.has_joined = trio.Event()
         """Set once the consumer has joined its group, or has been rejected and logged the error."""
 
@@ -446,20 +457,26 @@ class GroupConsumer:
         """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
-            if not self._is_assigned:
+            if has_changed := not self._is_assigned:
                 self._is_assigned = True
                 await self._assign(core, session)
-            self._dispatch(core, session, nursery)
+            self._dispatch(core, session, nursery, self._interventions if has_changed else None)
             with self._clock.timeout_at(core.deadline):
                 await self._changed.wait()
 
-    def _dispatch(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
+    def _dispatch(
+        self,
+        core: ConsumerCore,
+        session: NodeSession,
+        nursery: trio.Nursery,
+        interventions: dict[int, Intervention] | None = None,
+    ) -> None:
         """Start a task for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.
-        for item in [] if session.lost else core.take(self._clock.now()):
+        for item in [] if session.lost else core.take(self._clock.now(), interventions):
             # Start from an empty context, so that the new task doesn't inherit the previous
             # handler's context variables.
             Context().run(nursery.start_soon, self._process, core, session, nursery, item)
@@ -505,6 +522,8 @@ class GroupConsumer:
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
+        group = self._groups.machine.groups.get(self.declared.group)
+        self._interventions = {} if group is None else group.interventions
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)
@@ -560,7 +579,7 @@ class GroupConsumer:
         """Commit offsets periodically, or immediately when a commit is urgent."""
         number = 0
         while True:
-            while not core.has_progress:
+            while not (core.has_progress or self._failures):
                 await self._progressed.park()
             with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
                 while not core.is_urgent:
@@ -568,7 +587,11 @@ class GroupConsumer:
             number += 1
             progress = core.prepare_commit(self._queued.copy())
             still_owned = tuple(sorted(core.partitions)) if core.is_leaving else None
-            report = CommitOffsets(self.declared.group, self._number, number, progress, still_owned)
+            failures = tuple(each for part in self._failures.values() for each in part.values())
+            letters, self._failures, self._dead_letters = tuple(self._dead_letters), {}, []
+            report = CommitOffsets(
+                self.declared.group, self._number, number, progress, still_owned, failures, letters
+            )
             try:
                 await self._submit(session, report)
             except UnauthorizedError:
@@ -591,6 +614,10 @@ class GroupConsumer:
         nursery: trio.Nursery,
         item: EventDelivery | DeadLetter,
     ) -> None:
+        wanted = self._interventions.get(item.stored.position)
+        if wanted is not None and wanted.action != "retry" and isinstance(item, EventDelivery):
+            reason = wanted.error or "an operator skipped the event"
+            item = DeadLetter(item.stored, item.attempt - 1, reason)
         if isinstance(item, DeadLetter):
             if await self._store_dead_letter(item):
                 core.handled(item.stored)
@@ -617,6 +644,7 @@ class GroupConsumer:
                 )
                 now = self._clock.now()
                 core.failed(item.stored, str(error), now, permanent=is_wrong_type)
+                self._record_failure(item.stored, str(error))
                 self._changed.set()  # The redelivery deadline may have changed.
         self._dispatch(core, session, nursery)
 
@@ -692,28 +720,54 @@ class GroupConsumer:
         """Publish a dead letter, or return False if the partition's next owner must do so."""
         record = decode_record(letter.stored.record)
         id = effective_id(record, letter.stored.position)
+        outcome = "skipped" if self._is_skipped(letter.stored) else "dead-lettered"
         self._report_failure(
             record.topic,
-            f"event {id} is being dead-lettered after {letter.attempts} attempts: {letter.reason}",
+            f"event {id} is being {outcome} after {letter.attempts} attempts: {letter.reason}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is already a dead letter.
         is_rejected = False
-        while True:
+        while not self._is_skipped(letter.stored):
             try:
-                await self._groups.publish_dead_letter(self.declared.group, letter)
-                return True
+                if position := await self._groups.publish_dead_letter(self.declared.group, letter):
+                    new = NewDeadLetter(position, record.topic, letter.stored.position)
+                    self._dead_letters.append(new)
+                break
             except MicroosError as error:
                 if isinstance(error, RejectedError) and not is_rejected:
                     is_rejected = True
                     self._report_failure(record.topic, str(error))
+                    reason = f"cannot store the dead letter: {error}; last error: {letter.reason}"
+                    self._record_failure(letter.stored, reason, is_final=True)
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
             if self._must_leave:
                 return False
+        return True
+
+    def _is_skipped(self, stored: StoredEvent) -> bool:
+        wanted = self._interventions.get(stored.position)
+        return wanted is not None and wanted.action == "skip"
+
+    def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
+        """Include an event's error in the next commit."""
+        partition, topic = stored.key % PARTITIONS, decode_record(stored.record).topic
+        text, now = _shorten(error), self._clock.wall()
+        failures = self._failures.setdefault(partition, {})
+        if stored.position in failures or len(failures) < limits.EVENT_ERRORS_PER_PARTITION:
+            failures[stored.position] = FailedAttempt(
+                stored.position, partition, topic, text, now, is_final
+            )
+        self._progressed.unpark_all()
 
     def _report_failure(self, topic: str, reason: str) -> None:
         diagnostic = MessageFailed(self.declared.name, topic, reason)
         self._kernel.runtime.observe("messages", diagnostic)
+
+
+def _shorten(error: str) -> str:
+    """Limit an error's size in bytes, so that a commit with many errors fits in a log entry."""
+    return error.encode(errors="replace")[: limits.EVENT_STRING_LENGTH].decode(errors="ignore")
 
 
 def _arguments(

@@ -27,7 +27,7 @@ from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
-from microos._security.access import on_behalf_of
+from microos._security.access import actor, on_behalf_of
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -66,6 +66,8 @@ class MemberQuery(Generic[Q, R]):
             function, only trusted nodes can use the endpoint.
         redact: Removes from a response whatever the current actor, an untrusted client, may not
             read. `respond` itself runs without an actor.
+        keeps_actor: If true, `respond` runs with the untrusted client as the actor, because it can
+            only authorize the request once it has read the affected data.
         final: The errors that are raised to the caller instead of being retried on another member.
     """
 
@@ -80,6 +82,7 @@ class MemberQuery(Generic[Q, R]):
         wait: float = 0.0,
         authorize: Callable[[Q], None] | None = None,
         redact: Callable[[R], R] = lambda response: response,
+        keeps_actor: bool = False,
         final: type[RejectedError] = UnauthorizedError,
     ) -> None:
         self._kernel = kernel
@@ -92,6 +95,7 @@ class MemberQuery(Generic[Q, R]):
         self._decode_response = decode_response
         self._respond = respond
         self._wait = wait
+        self._keeps_actor = keeps_actor
         self._final = final
         self._serving = CancelScopes()
         if not kernel.settings.client:
@@ -159,7 +163,7 @@ class MemberQuery(Generic[Q, R]):
             with on_behalf_of(None):
                 await self._kernel.log.member_barrier(call.deadline)
             authorize(request)
-            with on_behalf_of(None):
+            with on_behalf_of(actor.get() if self._keeps_actor else None):
                 response = await self._respond(request)
             if not self._wait:
                 return encode(redact(response))

@@ -1,0 +1,447 @@
+"""Lists, retries and skips the failing events and dead letters of consumer groups.
+
+The group state machine (`_group_machine.py`) knows which events have failed and decides between
+concurrent requests, while the event store supplies the payloads. A dead letter is retried in three
+steps, because the store may be Redis, which shares no transactions with the Raft log:
+
+    claim it ─▶ republish it under a deterministic ID ─▶ mark it as retried
+
+A claimed dead letter can't be skipped, but still counts as unresolved. If the process crashes
+between two steps, the operator therefore sees it and retries it again.
+
+Untrusted clients have a member run these operations, because they hold no other service's groups,
+and because a republished event keeps its origin, which a client may not claim as its own.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.codec import Decoder
+from microos._cluster.consensus.queries import MemberQuery
+from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
+from microos._values import UNTYPED
+from microos.errors import ConflictError, RejectedError
+from microos.event._chunk import EventFilter
+from microos.event._delegated import GroupInfo
+from microos.event._group_machine import (
+    DeadLetterState,
+    EventOperator,
+    FailedAttempt,
+    FailingAction,
+    GroupMachine,
+    ResolveDeadLetters,
+    ResolveFailing,
+    UnackedEvent,
+)
+from microos.event._record import (
+    FAILED_ATTEMPTS,
+    FAILED_GROUP,
+    FAILED_ID,
+    FAILED_REASON,
+    EventRecord,
+    FailedEvent,
+    StoredEvent,
+    decode_event,
+    decode_record,
+    original_id,
+)
+from microos.event._store import READ_WAIT, EventStore
+from microos.event._topic import (
+    DEAD_LETTER_SUFFIX,
+    check_topic,
+    may_see,
+    rejecting_invalid_topics,
+    require_read,
+    require_write,
+)
+
+STUCK_ATTEMPTS = 4
+STUCK_DURATION = 5.0
+"""An event is stuck after `STUCK_ATTEMPTS` failures, or two that are this many seconds apart."""
+
+_EVERYTHING = EventFilter(("**", "**.dlq", "microos.**", "microos.**.dlq"))
+
+_Timeout = Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
+
+
+class _FindFailuresRequest(msgspec.Struct, frozen=True, array_like=True):
+    group: str
+    limit: int
+    is_dead: bool
+
+
+class _ResolveRequest(msgspec.Struct, frozen=True, array_like=True):
+    group: str
+    position: int
+    action: FailingAction
+    timeout: _Timeout
+
+
+class _RetryRequest(msgspec.Struct, frozen=True, array_like=True):
+    topic: str
+    timeout: _Timeout
+
+
+class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
+    """What the state machine knows about a failure, and the event if the store still has it."""
+
+    position: int
+    topic: str
+    """Empty if neither the state machine nor the store knows it."""
+    attempts: int = 0
+    error: str = ""
+    time: float = 0.0
+    is_dead: bool = False
+    stored: StoredEvent | None = None
+
+    @property
+    def stored_topic(self) -> str:
+        return self.topic + DEAD_LETTER_SUFFIX * self.is_dead
+
+    def decode(self) -> FailedEvent:
+        found = FailedEvent(f"{self.position:x}", self.topic, self.attempts, self.error, self.time)
+        if self.stored is None:
+            return found
+        event = decode_event(self.stored, UNTYPED)
+        if self.is_dead:
+            attempts, error = event.metadata.get(FAILED_ATTEMPTS, ""), FAILED_REASON
+            count = int(attempts) if attempts.isdecimal() and len(attempts) < 10 else 0
+            found = FailedEvent(
+                found.id, self.topic, count, event.metadata.get(error, ""), event.time
+            )
+        return msgspec.structs.replace(
+            found,
+            event_id=event.metadata.get(FAILED_ID, event.id) if self.is_dead else event.id,
+            key=event.key,
+            value=event.value,
+            origin=event.origin,
+            trace=event.trace,
+            is_available=True,
+        )
+
+
+class EventFailures:
+    """Implements the methods of `Events` that concern failing events and dead letters.
+
+    Args:
+        name: The name of this node.
+        append: Publishes records, given a topic to label them with and a timeout.
+        scan: Pages through the matching events after a position.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        store: EventStore,
+        machine: GroupMachine,
+        name: str,
+        append: Callable[[str, Sequence[EventRecord], float], Awaitable[list[int]]],
+        scan: Callable[[EventFilter, int], AsyncIterator[tuple[StoredEvent, ...]]],
+    ) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self._store = store
+        self._machine = machine
+        self._name = name
+        self._append = append
+        self._scan = scan
+        self.first = 0
+        """The last result of `first_position`."""
+        self._finds = MemberQuery(
+            kernel,
+            "microos.event.failures",
+            Decoder[_FindFailuresRequest](_FindFailuresRequest),
+            Decoder[list[_FoundFailure]](list[_FoundFailure]),
+            self._find,
+            authorize=lambda _: None,
+            keeps_actor=True,
+            final=RejectedError,
+        )
+        self._resolves = MemberQuery(
+            kernel,
+            "microos.event.resolve",
+            Decoder[_ResolveRequest](_ResolveRequest),
+            Decoder[bool](bool),
+            self._resolve,
+            wait=READ_WAIT,
+            authorize=self._authorize_resolve,
+            keeps_actor=True,
+            final=RejectedError,
+        )
+        self._retries = MemberQuery(
+            kernel,
+            "microos.event.retry",
+            Decoder[_RetryRequest](_RetryRequest),
+            Decoder[int](int),
+            self._retry_topic,
+            wait=READ_WAIT,
+            authorize=self._authorize_retry,
+            keeps_actor=True,
+            final=RejectedError,
+        )
+
+    # Counting.
+
+    async def first_position(self) -> int:
+        """Return a position below which all dead letters have expired."""
+        if not any(each.count(self.first) for each in self._machine.failures.values()):
+            return self.first
+        with on_behalf_of(None):
+            page = await self._store.search(_EVERYTHING, limit=1)
+        if page.events and not page.missing:
+            self.first = page.events[0].position
+        return self.first
+
+    def summarize(self, first: int) -> list[GroupInfo]:
+        """Return every group, with a lag of 0, given the result of `first_position`."""
+        found = []
+        for name, group in sorted(self._machine.groups.items()):
+            failing = self._machine.failing(name).values()
+            nodes = tuple(consumer.node for _, consumer in group.consumers)
+            stuck = sum(_is_stuck(*each) for each in failing)
+            dead = self._machine.failures[name].count(first)
+            found.append(
+                GroupInfo(name, group.patterns, nodes, 0, len(failing), stuck, dead, group.service)
+            )
+        return found
+
+    # Listing.
+
+    async def find(self, group: str, limit: int, *, is_dead: bool) -> list[FailedEvent]:
+        """See `Events.failing` and `Events.dead_letters`."""
+        require_str("group", group)
+        require_count("limit", limit)
+        request = _FindFailuresRequest(group, limit, is_dead)
+        if self._kernel.local.is_untrusted:
+            return [each.decode() for each in await self._finds.query(request, inf)]
+        return [each.decode() for each in await self._find(request)]
+
+    async def _find(self, request: _FindFailuresRequest) -> list[_FoundFailure]:
+        first = await self.first_position() if request.is_dead else 0
+        patterns = self._require_group(request.group)
+        candidates = self._candidates(request.group, first, is_dead=request.is_dead)
+        found, size, page = list[_FoundFailure](), 0, dict[int, StoredEvent]()
+        for candidate in candidates:
+            if len(found) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
+                break
+            each = await self._load(request.group, patterns, candidate, page)
+            topics = [each.stored_topic] if each.topic else patterns
+            if all(may_see(self._access, topic) for topic in topics):
+                found.append(each)
+                size += len(each.stored.record) if each.stored else 0
+        return found
+
+    def _require_group(self, name: str) -> tuple[str, ...]:
+        """Return the topic patterns of a group that exists and that the caller may read."""
+        group = self._machine.groups.get(name)
+        if group is None:
+            raise RejectedError(
+                f"consumer group {name!r} does not exist; run `microos event groups` to list the "
+                "existing groups"
+            )
+        require_read(self._access, group.patterns)
+        return group.patterns
+
+    def _candidates(self, group: str, first: int, *, is_dead: bool) -> list[_FoundFailure]:
+        if is_dead:
+            letters = sorted(self._machine.failures[group].unresolved(first))
+            return [_FoundFailure(position, topic, is_dead=True) for position, topic in letters]
+        found = []
+        for position, (event, error) in sorted(self._machine.failing(group).items()):
+            topic, text, time = (error.topic, error.error, error.time) if error else ("", "", 0.0)
+            if event.crashes:
+                text = "the process crashed while it was handling the event"
+            text = text or "too many events are failing to record every error; see `microos logs`"
+            attempts = max(1, event.attempts - event.is_running)
+            found.append(_FoundFailure(position, topic, attempts, text, time))
+        return found
+
+    async def _load(
+        self,
+        group: str,
+        patterns: tuple[str, ...],
+        failure: _FoundFailure,
+        page: dict[int, StoredEvent],
+    ) -> _FoundFailure:
+        """Add the event to a failure. `page` caches the last read, which may contain the next."""
+        if failure.position not in page:
+            event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
+            after = max(0, failure.position - 1)
+            with on_behalf_of(None):
+                read = await self._store.read(after, event_filter, until=self._clock.now())
+            page.clear()
+            page.update((each.position, each) for each in read.events)
+        stored = page.get(failure.position)
+        if stored is None:
+            return failure
+        # The consumer's report isn't trusted, so the topic to authorize comes from the event.
+        record = decode_record(stored.record)
+        if not failure.is_dead:
+            return msgspec.structs.replace(failure, topic=record.topic, stored=stored)
+        is_genuine = (record.topic, record.metadata.get(FAILED_GROUP)) == (
+            failure.stored_topic,
+            group,
+        )
+        return msgspec.structs.replace(failure, stored=stored) if is_genuine else failure
+
+    # Retrying and skipping.
+
+    async def resolve(self, group: str, id: str, action: FailingAction, timeout: float) -> bool:
+        """See `Events.retry_one` and `Events.skip`."""
+        require_str("group", group)
+        require_str("id", id)
+        require_seconds("timeout", timeout)
+        if not re.fullmatch("[0-9a-f]{1,16}", id):
+            raise ValueError(
+                f"invalid ID {id!r}: use the ID that `microos event failing` or "
+                "`microos event dead-letters` lists, not the ID that the publisher chose"
+            )
+        request = _ResolveRequest(group, int(id, 16), action, min(timeout, READ_WAIT))
+        self._authorize_resolve(request)
+        await self._kernel.log.barrier(timeout=timeout)
+        if self._kernel.local.is_untrusted:
+            return await self._resolves.query(request, self._clock.now() + timeout + READ_WAIT)
+        return await self._resolve(request)
+
+    def _authorize_resolve(self, request: _ResolveRequest) -> None:
+        operation = "event.retry_one" if request.action == "retry" else "event.skip"
+        self._access.require_scope(operation, "microos:event:write")
+
+    async def _resolve(self, request: _ResolveRequest) -> bool:
+        group, position, timeout = request.group, request.position, request.timeout
+        patterns, by = self._require_group(group), self._operator()
+        candidates = self._candidates(group, 0, is_dead=False)
+        candidates += self._candidates(group, 0, is_dead=True)
+        found = next((each for each in candidates if each.position == position), None)
+        if found is None:
+            return False
+        found = await self._load(group, patterns, found, {})
+        require_read(self._access, [found.stored_topic] if found.topic else patterns)
+        if not found.is_dead:
+            command = ResolveFailing(group, position, request.action, by)
+            return bool(await self._execute(command, timeout))
+        if request.action == "dead-letter":
+            return False
+        if request.action == "skip":
+            skip = ResolveDeadLetters(group, found.topic, (position,), "skipped", by)
+            if await self._execute(skip, timeout):
+                return True
+            if any(each.position == position for each in self._candidates(group, 0, is_dead=True)):
+                raise ConflictError(
+                    f"dead letter {position:x} is being retried; if that retry was interrupted, "
+                    f"finish it with `microos event retry-one {group} {position:x}`"
+                )
+            return False
+        require_write(self._access, found.topic)
+        if found.stored is None:
+            raise RejectedError(
+                f"dead letter {position:x} has expired or is unavailable on all nodes, so it can "
+                "only be skipped"
+            )
+        return bool(await self._republish(group, found.topic, [found.stored], set(), by, timeout))
+
+    async def retry_topic(self, topic: str, timeout: float) -> int:
+        """See `Events.retry`."""
+        self._authorize_retry(_RetryRequest(topic, 0.0))
+        if not self._kernel.local.is_untrusted:
+            return await self._retry_topic(_RetryRequest(topic, timeout))
+        await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
+        request = _RetryRequest(topic, min(timeout, READ_WAIT))
+        return await self._retries.query(request, self._clock.now() + timeout + READ_WAIT)
+
+    def _authorize_retry(self, request: _RetryRequest) -> None:
+        with rejecting_invalid_topics():
+            check_topic(request.topic)
+        require_write(self._access, request.topic)
+        require_read(self._access, [request.topic + DEAD_LETTER_SUFFIX])
+
+    async def _retry_topic(self, request: _RetryRequest) -> int:
+        topic, by, count = request.topic, self._operator(), 0
+        letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
+        with on_behalf_of(None):
+            first = await self._store.search(letters, limit=1)
+            if not first.events:
+                return 0
+            # The state machine knows nothing about the dead letters of deleted groups.
+            done = {
+                record.id
+                async for page in self._scan(EventFilter((topic,)), first.events[0].position)
+                for found in page
+                if original_id(record := decode_record(found.record))
+            }
+            async for page in self._scan(letters, 0):
+                groups: dict[str, list[StoredEvent]] = {}
+                for found in page:
+                    group = decode_record(found.record).metadata.get(FAILED_GROUP, "")
+                    groups.setdefault(group, []).append(found)
+                for group, events in groups.items():
+                    count += await self._republish(group, topic, events, done, by, request.timeout)
+        return count
+
+    async def _republish(
+        self,
+        group: str,
+        topic: str,
+        letters: Sequence[StoredEvent],
+        done: set[str],
+        by: EventOperator,
+        timeout: float,
+    ) -> int:
+        """Retry a group's dead letters, and return how many of them this call has resolved.
+
+        Args:
+            done: The IDs of the redeliveries that are known to have been published already.
+        """
+        is_tracked = group in self._machine.groups
+
+        async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
+            command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
+            return await self._execute(command, timeout) if is_tracked and positions else positions
+
+        claimed = await mark("retrying", [each.position for each in letters])
+        redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
+        new = [position for position in claimed if redeliveries[position].id not in done]
+        try:
+            with on_behalf_of(None):
+                await self._append(topic, [redeliveries[position] for position in new], timeout)
+        except RejectedError:
+            await mark("unresolved", new)  # Nothing was stored, so they can be skipped again.
+            raise
+        return len(set(new).intersection(await mark("retried", claimed)))
+
+    def _operator(self) -> EventOperator:
+        return EventOperator(self._clock.wall(), self._access.actor(), self._name)
+
+    async def _execute(
+        self, command: ResolveFailing | ResolveDeadLetters, timeout: float
+    ) -> tuple[int, ...]:
+        with on_behalf_of(None):
+            return (await self._kernel.log.execute(GroupMachine, command, timeout=timeout)).accepted
+
+
+def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:
+    if error is None:  # The process crashed, or a great many events are failing.
+        return event.attempts - event.is_running >= 2
+    has_persisted = error.is_final or error.time - error.since >= STUCK_DURATION
+    return has_persisted or event.attempts - event.is_running >= STUCK_ATTEMPTS
+
+
+def _redelivery_record(dead: StoredEvent, topic: str) -> EventRecord:
+    """Return the record that redelivers a dead letter to the group that failed to handle it."""
+    record = decode_record(dead.record)
+    metadata = dict(record.metadata)
+    for name in (FAILED_REASON, FAILED_ATTEMPTS):
+        metadata.pop(name, None)
+    return msgspec.structs.replace(
+        record, topic=topic, id=f"{dead.position:x}/again", metadata=metadata
+    )
