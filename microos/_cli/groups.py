@@ -29,7 +29,8 @@ SECTIONS = {
     "db": {"Read": "list read search count", "Write": "put delete deregister"},
     "event": {
         "Event": "publish tail search chain",
-        "Consumer group": "groups retry delete-group",
+        "Consumer group": "groups delete-group",
+        "Failure": "failing dead-letters retry-one retry skip",
         "Storage": "retention",
     },
     "kv": {"Read": "list get scan watch", "Write": "put incr delete"},

@@ -25,6 +25,7 @@ from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import SpanDurations
+from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
@@ -123,6 +124,7 @@ class Events(Handle):
         """For each group and its patterns, a position up to which it has no lag."""
         if not kernel.settings.client:
             _ = self._failures  # A member serves these operations to untrusted clients.
+            kernel.telemetry.add_cluster_metrics("consumer_lag", self._collect_lag)
 
     @cached_property
     def _failures(self) -> EventFailures:
@@ -179,7 +181,9 @@ class Events(Handle):
             # They keep their span, whose trace contains the failed attempts.
             keeps_span = topic.endswith(DEAD_LETTER_SUFFIX)
             records = [
-                msgspec.structs.replace(record, time=now, span=(keeps_span and record.span) or packed)
+                msgspec.structs.replace(
+                    record, time=now, span=(keeps_span and record.span) or packed
+                )
                 for record in records
             ]
             for part in in_batches(map(encode, records), lambda record: (record,)):
@@ -576,6 +580,12 @@ class Events(Handle):
         known = self._consumer_groups.machine.groups
         self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
         return [msgspec.structs.replace(each, lag=await self._lag(each.name)) for each in groups]
+
+    async def _collect_lag(self, timeout: float) -> list[MetricFamily]:
+        names = sorted(self._consumer_groups.machine.groups)
+        samples = [Sample((name,), float(await self._lag(name))) for name in names]
+        help = f"Events that a consumer group has yet to handle, capped at {LAG_MAX}."
+        return [MetricFamily("microos_consumer_lag", "gauge", help, ("group",), samples)]
 
     async def _lag(self, name: str) -> int:
         group = self._consumer_groups.machine.groups.get(name)

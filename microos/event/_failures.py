@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Annotated
 
@@ -28,8 +29,9 @@ from microos._base.codec import Decoder
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
+from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._values import UNTYPED
-from microos.errors import ConflictError, RejectedError
+from microos.errors import ConflictError, MicroosError, RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
 from microos.event._group_machine import (
@@ -155,7 +157,7 @@ class EventFailures:
         self._name = name
         self._append = append
         self._scan = scan
-        self.first = 0
+        self._first = 0
         """The last result of `first_position`."""
         self._finds = MemberQuery(
             kernel,
@@ -189,18 +191,42 @@ class EventFailures:
             keeps_actor=True,
             final=RejectedError,
         )
+        if not kernel.settings.client:
+            kernel.telemetry.add_cluster_metrics("failed_events", self._collect)
 
     # Counting.
 
+    async def _collect(self, timeout: float) -> list[MetricFamily]:
+        # Without the event store, the counts may merely include some expired dead letters.
+        with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
+            await self.first_position()
+        groups = self.summarize(self._first)
+        return [
+            MetricFamily(
+                "microos_failing_events",
+                "gauge",
+                "Events that a consumer group has repeatedly failed to handle and is retrying.",
+                ("group",),
+                [Sample((group.name,), float(group.stuck)) for group in groups],
+            ),
+            MetricFamily(
+                "microos_dead_letters",
+                "gauge",
+                "Dead letters of a consumer group that have been neither retried nor skipped.",
+                ("group",),
+                [Sample((group.name,), float(group.dead_letters)) for group in groups],
+            ),
+        ]
+
     async def first_position(self) -> int:
         """Return a position below which all dead letters have expired."""
-        if not any(each.count(self.first) for each in self._machine.failures.values()):
-            return self.first
+        if not any(each.count(self._first) for each in self._machine.failures.values()):
+            return self._first
         with on_behalf_of(None):
             page = await self._store.search(_EVERYTHING, limit=1)
         if page.events and not page.missing:
-            self.first = page.events[0].position
-        return self.first
+            self._first = page.events[0].position
+        return self._first
 
     def summarize(self, first: int) -> list[GroupInfo]:
         """Return every group, with a lag of 0, given the result of `first_position`."""

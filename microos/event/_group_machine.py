@@ -252,17 +252,39 @@ class _UnlistedLetters(msgspec.Struct, array_like=True):
     count: int = 0
 
 
-class GroupFailures(msgspec.Struct, array_like=True):
+class _FailuresSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    interventions: tuple[tuple[int, Intervention], ...] = ()
+    errors: tuple[FailedAttempt, ...] = ()
+    letters: tuple[tuple[int, tuple[str, DeadLetterState]], ...] = ()
+    evicted_until: int = 0
+    unlisted: tuple[tuple[str, _UnlistedLetters], ...] = ()
+
+
+class GroupFailures:
     """The errors of a group's failing events, and the state of its dead letters."""
 
-    errors: dict[int, dict[int, FailedAttempt]] = {}
-    """By partition and position."""
-    letters: dict[int, tuple[str, DeadLetterState]] = {}
-    """The topic and state of the latest dead letters, by position."""
-    evicted_until: int = 0
-    """The highest position that has been evicted from `letters`."""
-    unlisted: dict[str, _UnlistedLetters] = {}
-    """The range of each topic's dead letters that were still unresolved when they were evicted."""
+    def __init__(self, state: _FailuresSnapshot) -> None:
+        self.interventions = dict(state.interventions)
+        """By the position of the failing event."""
+        self.errors: dict[int, dict[int, FailedAttempt]] = {}
+        """By partition and position."""
+        for error in state.errors:
+            self.errors.setdefault(error.partition, {})[error.position] = error
+        self.letters = dict(state.letters)
+        """The topic and state of the latest dead letters, by position."""
+        self.evicted_until = state.evicted_until
+        """The highest position that has been evicted from `letters`."""
+        self.unlisted = dict(state.unlisted)
+        """For each topic, the range of the dead letters that were evicted while unresolved."""
+
+    def dump(self) -> _FailuresSnapshot:
+        return _FailuresSnapshot(
+            tuple(self.interventions.items()),
+            tuple(error for errors in self.errors.values() for error in errors.values()),
+            tuple(self.letters.items()),
+            self.evicted_until,
+            tuple(self.unlisted.items()),
+        )
 
     def unresolved(self, first: int) -> list[tuple[int, str]]:
         """Return the positions and topics of the listed dead letters from position `first` on."""
@@ -327,8 +349,6 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The service that created the group."""
     is_untrusted: bool = False
     """Whether an untrusted client created the group, and so chose its first offsets."""
-    interventions: dict[int, Intervention] = {}
-    """By the position of the failing event."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -377,7 +397,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
-    failures: dict[str, GroupFailures] = {}
+    failures: dict[str, _FailuresSnapshot] = {}
     audit: AuditSnapshot = AuditSnapshot()
 
 
@@ -432,7 +452,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 body.service,
                 bool(body.client_id),
             )
-            self.failures[body.group] = GroupFailures()
+            self.failures[body.group] = GroupFailures(_FailuresSnapshot())
         # `authorize` can't decide this, because it may run before the group has been created.
         if group.service != body.service and (group.is_untrusted or body.client_id):
             raise UnauthorizedError(
@@ -489,7 +509,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self, consumer: ConsumerId, body: CommitOffsets, group: ConsumerGroup
     ) -> None:
         """Apply a commit's errors and dead letters, and forget the events that it acknowledges."""
-        failures, interventions = self.failures[body.group], group.interventions
+        failures = self.failures[body.group]
+        interventions = failures.interventions
         for letter in body.dead_letters:
             # An operator may have skipped the event while its dead letter was being published.
             wanted = interventions.get(letter.original)
@@ -523,14 +544,14 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def _intervene(
         self, body: ResolveFailing, stamp: CommandStamp, events: list[object]
     ) -> tuple[int, ...]:
-        group = self.groups[body.group]
+        interventions = self.failures[body.group].interventions
         event, error = self.failing(body.group).get(body.position, (None, None))
-        earlier = group.interventions.get(body.position)
+        earlier = interventions.get(body.position)
         if event is None or (earlier is not None and earlier.action == body.action):
             return ()
         attempts = event.attempts if body.action == "retry" else 1 << 32
         text = "" if error is None else error.error
-        group.interventions[body.position] = Intervention(body.action, attempts, text)
+        interventions[body.position] = Intervention(body.action, attempts, text)
         events.append(GroupChanged(body.group))
         self._audit(body, f"{body.action} event", f"event {body.position:x}", stamp)
         return (body.position,)
@@ -648,11 +669,11 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
 
         Events that an operator has skipped are omitted, even if no consumer has acted on that yet.
         """
-        group, errors, found = self.groups[name], self.failures[name].errors, {}
+        group, failures, found = self.groups[name], self.failures[name], {}
         for number, partition in enumerate(group.partitions):
             for event in partition.progress.pending:
-                error = errors.get(number, {}).get(event.position)
-                wanted = group.interventions.get(event.position)
+                error = failures.errors.get(number, {}).get(event.position)
+                wanted = failures.interventions.get(event.position)
                 # An attempt that is still running doesn't count as a failure.
                 has_failed = error is not None or event.attempts > event.is_running
                 if has_failed and (wanted is None or wanted.action == "retry"):
@@ -690,25 +711,30 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def view(self, access: Authorizer) -> _GroupSnapshot:
         """Return the groups in which a client consumes. It asks a member about the others."""
         client_id, may_audit = current_client(), access.has_scope("audit", ADMIN_READ)
-        return _GroupSnapshot(
-            {
-                name: group
-                for name, group in self.groups.items()
-                if any(state.client_id == client_id for _, state in group.consumers)
-            },
-            audit=self.operator_audit.tail(100 if may_audit else 0),
-        )
+        groups = {
+            name: group
+            for name, group in self.groups.items()
+            if any(state.client_id == client_id for _, state in group.consumers)
+        }
+        failures = {
+            name: _FailuresSnapshot(tuple(self.failures[name].interventions.items()))
+            for name in groups
+        }
+        return _GroupSnapshot(groups, failures, self.operator_audit.tail(100 if may_audit else 0))
 
     # Snapshots and invariants.
 
     def dump(self) -> _GroupSnapshot:
-        return _GroupSnapshot(self.groups, self.failures, self.operator_audit.snapshot())
+        failures = {name: each.dump() for name, each in self.failures.items()}
+        return _GroupSnapshot(self.groups, failures, self.operator_audit.snapshot())
 
     def load(self, state: _GroupSnapshot) -> None:
         self.operator_audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)
-        self.failures = {name: state.failures.get(name, GroupFailures()) for name in self.groups}
-        """By group name. These are kept apart from the groups, which clients receive as views."""
+        self.failures = {
+            name: GroupFailures(state.failures.get(name, _FailuresSnapshot()))
+            for name in self.groups
+        }
 
     def check(self) -> None:
         """Assert all invariants. Cost: O(groups + consumers)."""

@@ -522,8 +522,8 @@ class GroupConsumer:
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
-        group = self._groups.machine.groups.get(self.declared.group)
-        self._interventions = {} if group is None else group.interventions
+        failures = self._groups.machine.failures.get(self.declared.group)
+        self._interventions = {} if failures is None else failures.interventions
         must_leave = self._must_leave
         new = [] if must_leave else sorted(owned.keys() - core.partitions)
         in_doubt = any(owned[number].progress.crashes for number in new)

@@ -13,7 +13,7 @@ LAG_THRESHOLD = 1000
 
 def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
-        if group.failing:
+        if group.stuck:
             yield Finding(
                 "failing_events",
                 "warning",
@@ -21,7 +21,22 @@ def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 group.name,
                 f"consumer group {group.name} is failing to handle "
                 f"{pluralize(group.failing, 'event')}",
-                "run `microos logs --level warning` to see the errors",
+                f"run `microos event failing {group.name}` to see the payloads and errors, then "
+                "fix the handler or skip the events",
+            )
+
+
+def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for group in snapshot.groups:
+        if group.dead_letters:
+            yield Finding(
+                "dead_letters",
+                "warning",
+                "group",
+                group.name,
+                f"consumer group {group.name} has {pluralize(group.dead_letters, 'dead letter')}",
+                f"run `microos event dead-letters {group.name}` to see the payloads and errors, "
+                "then retry or skip the events",
             )
 
 
@@ -48,4 +63,4 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
-EVENT_RULES = (_check_failing_events, _check_lag)
+EVENT_RULES = (_check_failing_events, _check_dead_letters, _check_lag)

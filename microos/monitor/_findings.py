@@ -71,7 +71,7 @@ def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
         "cluster": FindingLink("Nodes", "#/nodes"),
         "node": FindingLink("Node", f"#/nodes/{name}"),
         "service": FindingLink("Service", f"#/services/{name}"),
-        "group": FindingLink("Consumer groups", "#/events"),
+        "group": FindingLink("Consumer group", f"#/events/groups/{name}"),
         "lock": FindingLink("Locks", "#/locks"),
     }[kind]
 

@@ -256,6 +256,20 @@ RESOURCES = [
         {"event.search": {"topic": DEAD}, "event.retry": {"topic": "orders"}},
     ),
     Resource(
+        "failing events",
+        [lambda node: node.event.failing("failing"), lambda node: node.event.dead_letters("dead")],
+        [
+            lambda node: node.event.retry_one("failing", "1"),
+            lambda node: node.event.skip("dead", "1"),
+        ],
+        {
+            "event.failing": {"group": "failing"},
+            "event.dead_letters": {"group": "dead"},
+            "event.retry_one": {"group": "failing", "id": "1"},
+            "event.skip": {"group": "dead", "id": "1"},
+        },
+    ),
+    Resource(
         "config",
         [
             lambda node: node.config.get(SECRET),
@@ -370,6 +384,8 @@ RESOURCES = [
             lambda node: node.routes.split("other", {"2": 0.0}),
             lambda node: node.config.set("routes", {}, namespace="microos"),
             lambda node: node.event.retention(seconds=1e6),
+            lambda node: node.event.retry_one("readers", "1"),
+            lambda node: node.event.skip("readers", "1"),
         ],
         commands={"route": {"service": "other", "shares": {}}},
         is_data=False,
@@ -468,6 +484,14 @@ def services(number: int) -> list[Service]:
     @shop.on(SECRET, group="readers", durable=True)
     async def on_event(value: str) -> None: ...
 
+    @shop.on(f"{SECRET}-poison", group="failing", durable=True, attempts=65_536)
+    async def keep_failing(value: str) -> None:
+        raise ValueError(value)
+
+    @shop.on(f"{SECRET}-poison", group="dead", durable=True, attempts=1)
+    async def give_up(value: str) -> None:
+        raise ValueError(value)
+
     @shop.check
     async def s3cret() -> None: ...
 
@@ -493,7 +517,7 @@ class Matrix:
         await table(node).put("id", SECRET)
         await node.kv.bucket(f"{SECRET}-memory").put(SECRET, SECRET)
         await node.kv.bucket(f"{SECRET}-durable", durable=True).put(SECRET, SECRET)
-        for topic in (SECRET, DEAD):
+        for topic in (SECRET, DEAD, f"{SECRET}-poison"):
             await node.event.topic(topic).publish(SECRET, key="key")
         for value in ("", SECRET):
             await node.config.set(SECRET, value)

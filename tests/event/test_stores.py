@@ -7,7 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from microos import Event, Service, Settings
 from microos._base import limits
 from microos._node.node import Node
 from microos.errors import (
+    ConflictError,
     LimitError,
     NoQuorumError,
     RejectedError,
@@ -210,6 +211,122 @@ def test_search_of_many_events_lets_other_tasks_run() -> None:
     run_cluster(scenario, 1)
 
 
+class Refunds:
+    """A service whose two groups fail on the values in `broken`, with and without a retry limit."""
+
+    def __init__(self) -> None:
+        self.service = Service("refunds")
+        self.broken = {1, 2, 3}
+        self.handled: dict[str, list[int]] = {"patient": [], "hasty": []}
+
+        @self.service.on("refund.*", group="patient", durable=True, attempts=65_536)
+        async def patient(value: int) -> None:
+            self.handle("patient", value)
+
+        @self.service.on("refund.*", group="hasty", durable=True, attempts=1)
+        async def hasty(value: int) -> None:
+            self.handle("hasty", value)
+
+    def handle(self, group: str, value: int) -> None:
+        if value in self.broken:
+            raise ValueError(f"no IBAN for {value}")
+        self.handled[group].append(value)
+
+
+async def concurrently(*calls: Callable[[], Awaitable[bool]]) -> list[bool]:
+    """Return the sorted results of some calls, counting a conflict as false."""
+    results: list[bool] = []
+
+    async def run(call: Callable[[], Awaitable[bool]]) -> None:
+        try:
+            results.append(await call())
+        except ConflictError:
+            results.append(False)
+
+    async with trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(run, call)
+    return sorted(results)
+
+
+async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
+    """Have two operators list, retry and skip failing events and dead letters."""
+    ann, bob = (node.event for node in nodes)
+    clock, handled = nodes[0]._kernel.runtime.clock, refunds.handled
+
+    async def settle(hasty: tuple[int, ...], patient: tuple[int, ...]) -> None:
+        """Wait until both nodes report this lag, failing count and dead letter count."""
+        deadline = clock.now() + 40.0
+        for events in (ann, bob):
+            while (
+                found := [(g.lag, g.failing, g.dead_letters) for g in await events.groups()]
+            ) != [hasty, patient]:
+                assert clock.now() < deadline, found
+                await clock.sleep_until(clock.now() + 0.05)
+
+    await settle((0, 0, 0), (0, 0, 0))
+    topic = bob.topic("refund.requested", int)
+    ids = await topic.publish_many([1, 2, 3, 11, 12, 13], keys=list("abcabc"))
+    await settle((0, 0, 3), (6, 3, 0))
+    failing = await bob.failing("patient")
+    letters = sorted(await bob.dead_letters("hasty"), key=lambda letter: letter.value)
+    for found in (failing, letters):
+        assert [(f.event_id, f.key, f.value) for f in found] == [
+            *zip(ids, "abc", (1, 2, 3), strict=False)
+        ]
+        assert all(f"no IBAN for {f.value}" in f.error and f.attempts for f in found)
+        assert {(f.topic, f.trace) for f in found} == {("refund.requested", failing[0].trace)}
+    assert len(await ann.failing("patient", limit=2)) == 2
+
+    for group, found in (("patient", failing), ("hasty", letters)):
+        skips = [partial(events.skip, group, found[0].id) for events in (ann, bob)]
+        assert await concurrently(*skips) == [False, True]
+        assert not await bob.retry_one(group, found[0].id)
+    assert await bob.skip("patient", failing[1].id, dead_letter=True)
+    await settle((0, 0, 2), (2, 1, 1))
+    assert sorted(handled["patient"]) == [11, 12]
+    (moved,) = await ann.dead_letters("patient")
+    assert (moved.value, moved.error) == (2, failing[1].error)
+
+    # A dead letter that fails again gets a new ID, which a repeated request doesn't affect.
+    retries = [partial(events.retry_one, "hasty", letters[2].id) for events in (ann, bob)]
+    assert await concurrently(*retries) == [False, True]
+    await settle((0, 0, 2), (3, 1, 1))
+    assert not await ann.skip("hasty", letters[2].id)
+
+    refunds.broken.clear()
+    await bob.retry_one("patient", failing[2].id)
+    await settle((0, 0, 2), (0, 0, 1))
+    race = partial(ann.retry_one, "patient", moved.id), partial(bob.skip, "patient", moved.id)
+    assert await concurrently(*race) == [False, True]
+    assert [await bob.retry("refund.requested"), await ann.retry("refund.requested")] == [2, 0]
+    await settle((0, 0, 0), (0, 0, 0))
+    assert sorted(handled["hasty"]) == [2, 3, 11, 12, 13]
+    actions = [(each.action, each.target) for each in nodes[1].auth.audit()]
+    was_retried = ("retry dead letter", "patient") in actions
+    assert was_retried != (("skip dead letter", "patient") in actions)
+    assert sorted(handled["patient"]) == [*[2] * was_retried, 3, 11, 12, 13]
+    assert (
+        actions.count(("skip event", "patient"))
+        == actions.count(("skip dead letter", "hasty"))
+        == 1
+    )
+
+
+@pytest.mark.sim
+@pytest.mark.seeds(2)
+def test_failures_in_the_log_can_be_resolved(seed: int) -> None:
+    refunds = Refunds()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.wait_until(lambda: len(cluster.nodes) == 3, 30.0)
+        await start_client(cluster, 3)
+        await cluster.ready()
+        await resolve_failures([cluster[0], cluster[3]], refunds)
+
+    run_cluster(scenario, 4, first=3, seed=seed, services=lambda n: [refunds.service] * (n > 1))
+
+
 # Redis.
 
 
@@ -264,6 +381,14 @@ async def opened(url: str, *services: Service) -> AsyncIterator[tuple[Node, Node
 async def test_events_in_redis_conform(server: Server) -> None:
     async with opened(server.url) as nodes:
         await conform(nodes)
+
+
+@pytest.mark.srv
+@pytest.mark.slow
+async def test_failures_in_redis_can_be_resolved(server: Server) -> None:
+    refunds = Refunds()
+    async with opened(server.url, refunds.service) as nodes:
+        await resolve_failures(nodes, refunds)
 
 
 @pytest.mark.srv

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -27,7 +27,7 @@ from microos.errors import UnavailableError, UncertainError
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.event._delegated import GroupInfo
-    from microos.event._record import Event
+    from microos.event._record import Event, FailedEvent
 
 GROUPS["event"] = """Publish, read and manage durable events.
 
@@ -65,6 +65,11 @@ def _format_size(size: int) -> str:
 
 
 Position = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+GroupName = Annotated[
+    str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), CliSyntax(complete="groups")
+]
+FailureId = Annotated[str, Meta(min_length=1, max_length=16)]
+FailureLimit = Annotated[int, Meta(ge=1, le=limits.DEAD_LETTERS_LISTED)]
 TopicName = Annotated[str, CliSyntax(complete="topics")]
 Size = Annotated[int, Meta(ge=0), CliSyntax(metavar="SIZE", parse=_parse_size)]
 
@@ -84,6 +89,12 @@ class EventPublished(Struct):
 
 class DeadLettersRetried(Struct):
     count: int
+
+
+class FailureResolved(Struct):
+    id: str
+    changed: bool
+    """False if the event had already been handled, retried, skipped or dead-lettered."""
 
 
 class GroupDeleted(Struct):
@@ -281,18 +292,162 @@ async def chain(
 
 
 @operation(
-    "event.groups", scope="microos:event:read", show=table("name patterns consumers lag failing")
+    "event.groups",
+    scope="microos:event:read",
+    http="GET /groups",
+    show=table("name patterns consumers lag failing dead_letters"),
 )
 async def groups(node: Node) -> list[GroupInfo]:
     """List the consumer groups and their lag.
 
     LAG is the number of events that a group has yet to handle, capped at 10000. FAILING is the
-    number of events that are awaiting a retry because their handler raised an exception.
+    number of events that are awaiting a retry because their handler raised an exception. To see
+    these events or the dead letters, use `microos event failing` or `microos event dead-letters`.
 
     Example:
         microos event groups
     """
     return await node.event.groups()
+
+
+def _show_failures(failures: Any, _: Arguments) -> Output:
+    for each in failures:
+        value = each["value_json"] if each["is_available"] else "(expired or unavailable)"
+        fields = {
+            "event": each["event_id"],
+            "key": each["key"],
+            "attempts": each["attempts"],
+            "failed": each["time"] and local_time(each["time"]),
+            "error": each["error"],
+            "payload": value,
+            "trace": each["trace"],
+        }
+        yield escape_for_terminal(f"{each['id']} {each['topic']}")
+        for name, text in fields.items():
+            if text:
+                yield escape_for_terminal(f"  {name:9}{text}")
+    if not failures:
+        yield "none"
+
+
+class ListedFailure(Struct):
+    id: str
+    topic: str
+    attempts: int
+    error: str
+    time: float
+    event_id: str
+    key: str
+    origin: str
+    trace: str
+    is_available: bool
+    value_json: str
+    """The payload as JSON text, so that clients don't round large integers."""
+
+
+def _listed(failure: FailedEvent) -> ListedFailure:
+    fields = msgspec.structs.asdict(failure)
+    return ListedFailure(value_json=json_text(fields.pop("value")), **fields)
+
+
+@operation(
+    "event.failing",
+    scope="microos:event:read",
+    http="GET /groups/{group}/failing",
+    show=_show_failures,
+)
+async def failing(
+    node: Node, group: GroupName, *, limit: FailureLimit = 100
+) -> list[ListedFailure]:
+    """List the events that a consumer group is retrying.
+
+    Each entry starts with the ID that `microos event retry-one` and `microos event skip` accept,
+    and shows the payload, the number of attempts, the last error and the trace. A failing event
+    blocks the later events with the same key.
+
+    Args:
+        limit: The maximum number of events to print, oldest first.
+
+    Example:
+        microos event failing mailer
+    """
+    return [_listed(each) for each in await node.event.failing(group, limit=limit)]
+
+
+@operation(
+    "event.dead_letters",
+    scope="microos:event:read",
+    http="GET /groups/{group}/dead-letters",
+    show=_show_failures,
+)
+async def dead_letters(
+    node: Node, group: GroupName, *, limit: FailureLimit = 100
+) -> list[ListedFailure]:
+    """List a consumer group's unresolved dead letters.
+
+    Dead letters that have been retried or skipped are omitted. The output has the same format as
+    that of `microos event failing`.
+
+    Args:
+        limit: The maximum number of dead letters to print, oldest first.
+
+    Example:
+        microos event dead-letters mailer
+    """
+    return [_listed(each) for each in await node.event.dead_letters(group, limit=limit)]
+
+
+def _show_resolved(outcome: str) -> Callable[[Any, Arguments], Output]:
+    unchanged = "needs no action: it is already resolved, or the ID is wrong"
+    return lambda result, _: [f"{result['id']} {outcome if result['changed'] else unchanged}"]
+
+
+@operation(
+    "event.retry_one",
+    scope="microos:event:write",
+    http="POST /groups/{group}/events/{id}/retry",
+    show=_show_resolved("will be redelivered"),
+)
+async def retry_one(
+    node: Node, group: GroupName, id: FailureId, *, timeout: float
+) -> FailureResolved:
+    """Retry one failing event or dead letter now.
+
+    ID comes from `microos event failing` or `microos event dead-letters`. The command is
+    idempotent, and is recorded in the audit log.
+
+    Example:
+        microos event retry-one mailer 1002a
+    """
+    return FailureResolved(id, await node.event.retry_one(group, id, timeout=timeout))
+
+
+@operation(
+    "event.skip",
+    scope="microos:event:write",
+    http="POST /groups/{group}/events/{id}/skip",
+    confirm="consumer group {group} will never handle event {id}",
+    confirm_if=lambda given: not given["dead_letter"],
+    show=_show_resolved("skipped"),
+)
+async def skip(
+    node: Node, group: GroupName, id: FailureId, *, dead_letter: bool = False, timeout: float
+) -> FailureResolved:
+    """Skip one failing event, or discard one dead letter.
+
+    Skipping a failing event unblocks the later events with the same key. ID comes from
+    `microos event failing` or `microos event dead-letters`. The command is idempotent, and is
+    recorded in the audit log.
+
+    Args:
+        dead_letter: Keep the failing event as a dead letter, so that you can retry it later.
+
+    Examples:
+        microos event skip mailer 1002a --yes
+        microos event skip mailer 1002a --dead-letter
+    """
+    changed = await node.event.skip(group, id, dead_letter=dead_letter, timeout=timeout)
+    return FailureResolved(id, changed)
 
 
 @operation(
@@ -305,6 +460,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
     """Republish a topic's dead letters.
 
     Each dead letter is republished once, and only to the consumer group that failed to handle it.
+    Dead letters that were discarded with `microos event skip` are left out.
 
     Example:
         microos event retry order.placed
@@ -321,9 +477,7 @@ async def retry(node: Node, topic: TopicName, *, timeout: float) -> DeadLettersR
 )
 async def delete_group(
     node: Node,
-    group: Annotated[
-        str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH), CliSyntax(complete="groups")
-    ],
+    group: GroupName,
     *,
     timeout: float,
 ) -> GroupDeleted:
