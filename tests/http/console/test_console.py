@@ -368,6 +368,37 @@ def test_the_access_view_explains_permissive_mode(console: Console) -> None:
         expect(page.locator("main")).to_contain_text("nothing is denied")
 
 
+def test_the_time_range_survives_links_reloads_and_the_back_button(console: Console) -> None:
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        select = page.get_by_label("Time range")
+        select.select_option("3600")
+        page.get_by_role("link", name="Services", exact=True).first.click()
+        page.get_by_role("link", name="orders", exact=True).click()
+        expect(page).to_have_url(f"{console.url}#/services/orders?range=3600")
+        page.reload()
+        expect(select).to_have_value("3600")
+        page.locator("main").get_by_role("link", name="Logs", exact=True).click()
+        expect(page).to_have_url(f"{console.url}#/logs?service=orders&range=3600")
+        select.select_option("900")
+        expect(page).to_have_url(f"{console.url}#/logs?service=orders")
+        page.go_back()
+        expect(select).to_have_value("3600")
+
+
+def test_missing_data_is_a_gap(console: Console) -> None:
+    series = [{"name": "calls", "points": [None, 1, 0, None, 2, None]}]
+    chart = {"name": "calls.rate", "unit": "/s", "description": "Calls", "series": series}
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        serve(
+            page, "metrics[?]span=900", {"from": 0, "to": 1, "charts": [chart], "annotations": []}
+        )
+        page.goto(f"{console.url}#/metrics")
+        expect(page.locator(".chart .l")).to_have_attribute(
+            "d", re.compile("^M[^ML]+L[^ML]+M[^ML]+$")
+        )
+        expect(page.locator(".legend b")).to_have_text("\N{EN DASH}")
+
+
 def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) -> None:
     line = {"logger": "shop", "text": "sold", "fields": {}, "trace": "", "node": "a"}
     ages = [(901, "info"), (900, "info"), (440, "critical"), (439, "info"), (-1, "error")]
