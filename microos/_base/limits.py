@@ -154,6 +154,15 @@ When the limit is reached, additional records aren't fetched until space becomes
 USER_STATE_MAX = 200
 SERVICES_PER_NODE = 256
 
+INVENTORY_SERVICES_MAX = 1024
+"""The number of services, running or down, that the cluster remembers."""
+
+INVENTORY_MACHINE_SERVICES_MAX = 64
+"""How many of those services may have run on just one untrusted machine."""
+
+INVENTORY_VOTERS_MAX = 64
+"""The number of voters that the cluster remembers. The oldest outage is dropped first."""
+
 COMMAND_MAX = 2 * MIB
 """The maximum size of a Raft log entry."""
 

@@ -51,6 +51,7 @@ from microos.log._logs import Logs
 from microos.metrics._history import History
 from microos.metrics._metrics import Metrics
 from microos.monitor._monitor import Monitor
+from microos.monitor._own_events import ClientEventSender
 from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
@@ -315,7 +316,13 @@ class Node(Handle):
             _ = self.kv  # Other nodes send requests to any node that offers to own keys.
         if self._subscribers:
             _ = self._messages
-        if settings.event.platform and not settings.client:
+        if not kernel.local.never_holds_log:
+            from microos.monitor._inventory_recorder import InventoryRecorder
+
+            InventoryRecorder(kernel, self.discovery, self.monitor._inventory)
+        if settings.event.platform and settings.client:
+            ClientEventSender(kernel)
+        elif settings.event.platform:
             from microos.monitor._platform_events import PlatformEvents
 
             PlatformEvents(kernel, self.event, kernel.name)

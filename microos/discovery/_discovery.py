@@ -232,6 +232,8 @@ class Discovery(Handle):
         """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
         self._malformed = 0
         """The number of malformed records and schemas received from other nodes."""
+        self._on_change: Callable[[str, tuple[Instance, ...]], None] = do_nothing
+        """Called with the name and the previous instances of each service that has changed."""
         kernel.members.on_change(self._rebuild)
         kernel.telemetry.add_queues(self._queues)
 
@@ -569,6 +571,7 @@ class Discovery(Handle):
             if old is not new:
                 self._history.extend(changes_between(old, new, time))
                 self._watches.notify(name)
+                self._on_change(name, old)
 
     def _may_announce(self, member: GossipMember, service: str) -> bool:
         if is_internal(service) or self._kernel.members.may_announce(member.node_id, service):

@@ -6,7 +6,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._cluster.membership.health import health_of
+from microos._cluster.membership.health import Health, health_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember
 
@@ -62,7 +62,7 @@ Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SER
 decode_record: Decoder[tuple[ServiceRecord, ...]] = Decoder(Record)
 
 
-def services_of(member: GossipMember) -> dict[str, str]:
+def services_of(member: GossipMember) -> dict[str, Health]:
     """Return a member's services and their health, as of its latest announcement."""
     try:
         records = decode_record(member.record) if member.record else ()

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
     from microos.monitor._findings import Finding, FindingLink
+    from microos.monitor._inventory import Outage
     from microos.monitor._monitor import (
         ClusterChecks,
         ClusterDenials,
@@ -34,6 +35,7 @@ __all__ = [
     "Monitor",
     "NodeHealth",
     "NodeStatistics",
+    "Outage",
     "QueueStatistics",
     "ResourceUsage",
     "ServiceHealth",

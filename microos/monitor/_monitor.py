@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle, any_thread
 from microos._cluster.calls.broadcast import ClusterQuery, ask_member
@@ -33,6 +34,7 @@ from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import is_internal, services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
+from microos.monitor._inventory import Inventory, Outage
 from microos.router._router import Router
 
 if TYPE_CHECKING:
@@ -97,20 +99,23 @@ class ServiceHealth(msgspec.Struct, frozen=True):
     Example:
         >>> stock = microos.Service("stock")
         >>> await node.wait_ready()
-        >>> node.monitor.services()
-        (ServiceHealth(service='stock', health='passing', passing=1, warning=0, critical=0),)
+        >>> (service,) = node.monitor.services()
+        >>> service.service, service.health, service.passing, service.down_since
+        ('stock', 'passing', 1, None)
     """
 
     service: str
     """The service name."""
     health: Health
-    """The health of the service's least healthy instance."""
+    """The health of the service's least healthy instance, or `critical` if it has none."""
     passing: int
     """The number of instances whose health is `passing`."""
     warning: int
     """The number of instances whose health is `warning`."""
     critical: int
     """The number of instances whose health is `critical`."""
+    down_since: float | None = None
+    """When the service lost its last instance, as Unix time, or None if it has instances."""
 
 
 class NodeHealth(msgspec.Struct, frozen=True):
@@ -266,8 +271,8 @@ class Readiness(msgspec.Struct, frozen=True):
 class Monitor(Handle):
     """Health and resource monitoring for the cluster, available as `node.monitor`.
 
-    Don't instantiate this class; each node creates its own. The coroutine methods are read-only, so
-    they are safe to cancel.
+    Don't instantiate this class; each node creates its own. Apart from `forget_service` and
+    `forget_node`, the coroutine methods are read-only, so they are safe to cancel.
 
     Example:
         >>> stock = microos.Service("stock")
@@ -291,6 +296,7 @@ class Monitor(Handle):
         self._name = name
         self._discovery = discovery
         self._router = router
+        self._inventory = Inventory(kernel, discovery)
         self._checks = CheckRunner(kernel, name, checks)
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
@@ -338,13 +344,12 @@ class Monitor(Handle):
     def services(self) -> tuple[ServiceHealth, ...]:
         """Return the health of every known service, sorted by name, without any I/O.
 
-        A service whose nodes have all died is reported as critical.
+        A service that has lost its last instance stays listed, with `down_since` set, until it
+        returns or you call `forget_service`.
         """
         found = {name: self._health(name) for name in self._discovery.services()}
-        for node in self.nodes():
-            if node.state == "dead":
-                for name in node.services:
-                    found.setdefault(name, ServiceHealth(name, "critical", 0, 0, 0))
+        for outage in self._inventory.service_outages():
+            found[outage.name] = ServiceHealth(outage.name, "critical", 0, 0, 0, outage.since)
         return tuple(found[name] for name in sorted(found))
 
     def _health(self, service: str) -> ServiceHealth:
@@ -355,12 +360,65 @@ class Monitor(Handle):
     def nodes(self) -> tuple[NodeHealth, ...]:
         """Return the state of every member, including this node, sorted by name, without any I/O.
 
-        A dead node and its services remain listed for a day (`gossip.reconnect_timeout`).
+        A dead node and its services remain listed for a day (`gossip.reconnect_timeout`), and a
+        voter for as long as `outages` lists it.
         """
         clock = self._kernel.runtime.clock
         started = clock.wall() - clock.now()
-        found = [_node_health(m, started) for m in listed_members(self._kernel.members.all())]
-        return tuple(sorted(found, key=lambda node: (node.name, node.node)))
+        members = listed_members(self._kernel.members.all())
+        found: dict[str, NodeHealth] = {m.node_id: _node_health(m, started) for m in members}
+        for outage in self._inventory.voter_outages():
+            unlisted = NodeHealth(outage.name, outage.node_id, "dead", 0.0, {})
+            listed = found.get(outage.node_id, unlisted)
+            found[outage.node_id] = msgspec.structs.replace(listed, since=outage.since)
+        return tuple(sorted(found.values(), key=lambda node: (node.name, node.node)))
+
+    def outages(self) -> tuple[Outage, ...]:
+        """Return the services that have no instances and the voters that are down, without any I/O.
+
+        The cluster remembers both in the Raft log, so an outage stays listed across restarts until
+        it ends, or until you call `forget_service` or `forget_node`. A voter without a data
+        directory is forgotten as soon as another node has taken over its vote.
+        """
+        return (*self._inventory.service_outages(), *self._inventory.voter_outages())
+
+    async def forget_service(self, service: str, *, timeout: float = 5.0) -> None:
+        """Stop listing a retired service as down. It is remembered again if it ever returns.
+
+        If the call is cancelled, the service may or may not have been forgotten.
+
+        Args:
+            service: The service name.
+            timeout: Seconds to wait for a quorum. Defaults to 5.
+
+        Raises:
+            RejectedError: If the service is unknown, or still has instances.
+            UnauthorizedError: If the caller lacks the scope `microos:node:write`.
+            NoQuorumError: If a quorum of voters didn't respond in time.
+            UncertainError: If the change was sent but not confirmed in time.
+        """
+        require_str("service", service)
+        require_seconds("timeout", timeout)
+        await self._inventory.forget_service(service, timeout)
+
+    async def forget_node(self, node: str, *, timeout: float = 5.0) -> None:
+        """Stop listing a node that won't return as down. It can still rejoin later.
+
+        If the call is cancelled, the node may or may not have been forgotten.
+
+        Args:
+            node: The node's name or ID.
+            timeout: Seconds to wait for a quorum. Defaults to 5.
+
+        Raises:
+            RejectedError: If the node is unknown, is running, or still has a vote or replicas.
+            UnauthorizedError: If the caller lacks the scope `microos:node:write`.
+            NoQuorumError: If a quorum of voters didn't respond in time.
+            UncertainError: If the change was sent but not confirmed in time.
+        """
+        require_str("node", node)
+        require_seconds("timeout", timeout)
+        await self._inventory.forget_node(node, timeout)
 
     async def findings(self, *, probe: bool = False, timeout: float = 1.0) -> list[Finding]:
         """Return the cluster's current problems, most urgent first.
@@ -403,9 +461,10 @@ class Monitor(Handle):
                 Defaults to 1.
 
         Raises:
-            ValueError: If no node hosts `service`.
+            ValueError: If `service` is neither running nor listed as down.
         """
-        nodes = nodes_serving(self._discovery, service)
+        is_down = any(each.name == service for each in self._inventory.service_outages())
+        nodes = () if is_down else nodes_serving(self._discovery, service)
         responses, missing = await self._checks_query.ask(b"", timeout, nodes=nodes)
         checks = [
             msgspec.structs.replace(result, node=name)
@@ -580,7 +639,7 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
         member.node_id,
         health.phase if is_alive else member.state.name.lower(),
         health.since if is_alive and health.since else started + member.since,
-        services_of(member),
+        dict(services_of(member)),
     )
 
 

@@ -14,8 +14,8 @@
 `node` and `by` are node names.
 
 A node publishes its own event when it joins, when it becomes the leader, and when one of its
-services or circuit breakers changes state. All other events are observed by every node but
-published only by the leader:
+services or circuit breakers changes state. A client has a member do that (`_own_events.py`). All
+other events are observed by every member but published only by the leader:
 
     event ─▶ each node's queue ─▶ on the leader: published
                                ─▶ on the others: discarded after a minute
@@ -27,28 +27,34 @@ node assigns the same ID to a given event and the event log deduplicates events 
 from __future__ import annotations
 
 from collections import deque
-from itertools import count
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import trio
 
+from microos._base.codec import Decoder
 from microos._base.types import NodeId
-from microos._cluster.diagnostics import NodeReady
+from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
+from microos._cluster.membership.health import health_of
 from microos._telemetry.span_recorder import INTERNAL
 from microos.config._messages import DocumentChanged
 from microos.discovery._record import services_of
-from microos.errors import MicroosError
+from microos.errors import MicroosError, UnavailableError
 from microos.event._events import Events
 from microos.gossip.members import GossipMember, MemberState
+from microos.monitor._own_events import (
+    BATCH_SIZE,
+    QUEUE_MAX,
+    QUEUE_TTL,
+    REPORT,
+    START_DELAY,
+    OwnEvent,
+    OwnEventObserver,
+)
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.diagnostics import RingEpochProposed
-from microos.router._breaker import CircuitStateChanged
 from microos.sync._messages import LockLost
-
-START_DELAY = 1.0
-"""Seconds to delay publishing after the node joins, so that it doesn't compete with startup."""
 
 BATCH_WINDOW = 0.1
 """Seconds to collect events before publishing them as a batch.
@@ -56,18 +62,9 @@ BATCH_WINDOW = 0.1
 Without batching, every config change would require an additional write to the Raft log.
 """
 
-BATCH_SIZE = 50
-"""The maximum number of events per batch.
-
-An application may change the config thousands of times per second, and this limit prevents the
-resulting events from slowing down the config writes.
-"""
-
-QUEUE_TTL = 60.0
-"""Seconds that an event may stay queued before it is discarded."""
-
-QUEUE_MAX = 1000
-"""The maximum number of queued events. When the queue is full, the oldest event is dropped."""
+_decode_batch: Decoder[list[OwnEvent]] = Decoder(
+    Annotated[list[OwnEvent], msgspec.Meta(max_length=BATCH_SIZE)]
+)
 
 
 class _PlatformEvent(msgspec.Struct, frozen=True):
@@ -95,16 +92,12 @@ class PlatformEvents:
         self._name = name
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
-        self._ready = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
-        self._services: dict[str, str] = {}
-        """The local services that have been announced so far, and their health."""
-        self._numbers = count(1)
-        """Sequence numbers for the IDs of events that only this node publishes."""
+        self._ready = OwnEventObserver(kernel, self._add_own).ready
         kernel.members.on_change(self._members_changed)
-        kernel.telemetry.subscribe(NodeReady, self._joined)
+        kernel.calls.serve(REPORT, self._publish_for_client)
+        kernel.calls.untrusted_handlers[REPORT] = self._publish_for_client
         kernel.telemetry.subscribe(BecameLeader, self._became_leader)
-        kernel.telemetry.subscribe(CircuitStateChanged, self._breaker_moved)
         kernel.telemetry.subscribe(DocumentChanged, self._config_changed)
         kernel.telemetry.subscribe(RingEpochProposed, self._ring_changed)
         kernel.telemetry.subscribe(LockLost, self._lock_lost)
@@ -112,21 +105,15 @@ class PlatformEvents:
 
     # Publishing.
 
-    def _add(self, topic: str, key: str, value: dict[str, Any], id: str = "") -> None:
-        """Queue an event for publishing.
+    def _add(self, topic: str, key: str, value: dict[str, Any], id: str) -> None:
+        """Queue an event for the leader, with an ID that is identical on all nodes."""
+        self._enqueue(_PlatformEvent(self._clock.now(), False, f"microos.{topic}", key, id, value))
 
-        Args:
-            id: A deterministic event ID that is identical on all nodes, or an empty string if no
-                other node publishes the event.
-        """
+    def _enqueue(self, event: _PlatformEvent) -> None:
         if len(self._queue) >= QUEUE_MAX:
             self._queue.popleft()
             self._kernel.runtime.counters["events.platform_lost"] += 1
-        own_id = f"{self._kernel.local.boot:x}.{next(self._numbers)}"
-        now = self._clock.now()
-        self._queue.append(
-            _PlatformEvent(now, not id, f"microos.{topic}", key, id or own_id, value)
-        )
+        self._queue.append(event)
         self._changed.set()
 
     async def _run(self) -> None:
@@ -136,22 +123,22 @@ class PlatformEvents:
             self._changed = trio.Event()
             batch = self._take()
             if batch:
-                await self._publish(batch)
+                try:
+                    await self._publish(batch, self._name, QUEUE_TTL)
+                except MicroosError:
+                    self._kernel.runtime.counters["events.platform_lost"] += len(batch)
             else:
                 await self._changed.wait()
             await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
 
-    async def _publish(self, batch: list[_PlatformEvent]) -> None:
+    async def _publish(self, batch: list[_PlatformEvent], origin: str, timeout: float) -> None:
         records = [
-            self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=self._name)
+            self._events._record(f.topic, f.value, f.key, f.id, {}, "", origin=origin)
             for f in batch
         ]
         topic = batch[0].topic
-        try:
-            with self._kernel.telemetry.recorder.span(INTERNAL, topic):
-                await self._events._append(topic, records, QUEUE_TTL)
-        except MicroosError:
-            self._kernel.runtime.counters["events.platform_lost"] += len(batch)
+        with self._kernel.telemetry.recorder.span(INTERNAL, topic):
+            await self._events._append(topic, records, timeout)
 
     def _take(self) -> list[_PlatformEvent]:
         """Dequeue the next batch of events that this node is responsible for."""
@@ -167,70 +154,67 @@ class PlatformEvents:
         self._queue = others
         return taken
 
-    # Local node events.
+    # Events that a node reports about itself.
 
-    def _joined(self, _: NodeReady) -> None:
-        self._ready.set()
-        member = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node_id)
-        self._add("member.joined", self._name, _member_fields(member))
-        self._services_changed(member)
+    def _add_own(self, event: OwnEvent) -> None:
+        me = next(m for m in self._kernel.members.all() if m.node_id == self._kernel.node_id)
+        self._enqueue(self._describe(me, event))
 
     def _became_leader(self, event: BecameLeader) -> None:
-        self._add("leader.changed", "", {"node": self._name, "term": event.term})
+        value, id = {"node": self._name, "term": event.term}, self._kernel.local.boot
+        topic, now = "microos.leader.changed", self._clock.now()
+        self._enqueue(_PlatformEvent(now, True, topic, "", f"{id:x}.{event.term}", value))
 
-    def _services_changed(self, member: GossipMember) -> None:
-        """Queue events for any changes to this node's services or their health."""
-        if not self._ready.is_set():
-            return
-        before, self._services = self._services, services_of(member)
-        for service in {**before, **self._services}:
-            old, new = before.get(service), self._services.get(service)
-            value = {"service": service, "node": self._name}
-            if new is None:
-                self._add("service.disappeared", service, value)
-                continue
-            if old is None:
-                self._add("service.appeared", service, value)
-                old = "passing"
-            if new != old:
-                self._add("service.health", service, {**value, "health": new, "before": old})
+    async def _publish_for_client(self, call: IncomingCall) -> bytes:
+        client = self._members.get(call.caller)
+        if client is None or not client.boot:
+            raise UnavailableError("this member doesn't know the client yet; try again")
+        batch = [
+            self._describe(client, event)
+            for event in _decode_batch(call.body)
+            if not event.topic.startswith("service.")
+            or self._kernel.members.may_announce(client.node_id, event.subject)
+        ]
+        if batch:
+            await self._publish(batch, client.name, call.deadline - self._clock.now())
+        return b""
 
-    def _breaker_moved(self, event: CircuitStateChanged) -> None:
-        if (event.before, event.after) == ("closed", "open"):
-            value = {
-                "endpoint": event.endpoint,
-                "node": self._name_of(event.node),
-                "by": self._name,
-            }
-            self._add("breaker.opened", event.endpoint, value)
+    def _describe(self, member: GossipMember, event: OwnEvent) -> _PlatformEvent:
+        key, value = event.subject, {"service": event.subject, "node": member.name}
+        if event.topic == "member.joined":
+            key, value = member.name, _member_fields(member)
+        elif event.topic == "service.health":
+            value |= {"health": event.health, "before": event.before}
+        elif event.topic == "breaker.opened":
+            value = {"endpoint": key, "node": self._name_of(event.callee), "by": member.name}
+        # An untrusted client chooses its boot ID, and could otherwise suppress another's events.
+        id = f"{member.node_id}.{member.boot:x}.{event.number}"
+        return _PlatformEvent(self._clock.now(), True, f"microos.{event.topic}", key, id, value)
 
     # Cluster-wide events, which every member observes.
 
     def _members_changed(self) -> None:
         before = self._members
-        self._members = {m.node_id: m for m in self._kernel.members.all() if not m.is_client}
+        self._members = {m.node_id: m for m in self._kernel.members.all()}
         for node_id, member in self._members.items():
             old = before.get(node_id)
-            if old is member:
+            # A restarted node publishes its own events, so only compare states of the same boot.
+            if old is None or old.boot != member.boot or node_id == self._kernel.node_id:
                 continue
-            if node_id == self._kernel.node_id:
-                self._services_changed(member)
-            # A restarted node publishes its own events, so only compare member states that have the
-            # same boot ID.
-            elif old is not None and old.boot == member.boot:
-                was_here, is_here = (
-                    old.state <= MemberState.SUSPECT,
-                    member.state <= MemberState.SUSPECT,
-                )
-                if was_here and not is_here:
-                    kind = "left" if member.state is MemberState.LEFT else "died"
-                    self._add_member_events(
-                        member, kind, "disappeared", f"{node_id}.{member.incarnation}"
-                    )
-                elif is_here and not was_here:
-                    self._add_member_events(
-                        member, "joined", "appeared", f"{node_id}.{old.incarnation}"
-                    )
+            was_here = old.state <= MemberState.SUSPECT
+            if was_here == (member.state <= MemberState.SUSPECT):
+                continue
+            # During startup, the node replays the comings and goings of untrusted clients.
+            if member.is_client and not (self._ready.is_set() and health_of(member).has_events):
+                continue
+            if was_here:
+                kind = "left" if member.state is MemberState.LEFT else "died"
+                id = f"{node_id}.{member.incarnation}"
+                # An untrusted client's record is cleared when it leaves.
+                self._add_member_events(member if member.record else old, kind, "disappeared", id)
+            else:
+                id = f"{node_id}.{old.incarnation}"
+                self._add_member_events(member, "joined", "appeared", id)
 
     def _add_member_events(
         self, member: GossipMember, kind: str, kind_of_services: str, id: str
@@ -238,8 +222,9 @@ class PlatformEvents:
         """Queue the member and service events for a node that has left, died or rejoined."""
         self._add(f"member.{kind}", member.name, _member_fields(member), id)
         for service in services_of(member):
-            value = {"service": service, "node": member.name}
-            self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
+            if self._kernel.members.may_announce(member.node_id, service):
+                value = {"service": service, "node": member.name}
+                self._add(f"service.{kind_of_services}", service, value, f"{id}.{service}")
 
     def _config_changed(self, event: DocumentChanged) -> None:
         value = {

@@ -24,6 +24,7 @@ from microos.event._machine import EventMachine
 from microos.event._record import EventRecord
 from microos.kv import _durable_machine as durable
 from microos.kv import _losses as losses
+from microos.monitor import _inventory as inventory
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from microos.raft.sessions import OpenSession, SystemCommand
@@ -46,6 +47,7 @@ COMMANDS: dict[int, Any] = {
     8: durable.Command,
     9: durable.DeclareDurableBucket,
     10: losses.Command,
+    12: inventory.Command,
 }
 """The command type of each state machine, by machine number."""
 
@@ -64,6 +66,7 @@ def new_machines() -> CompositeMachine:
             durable.DurableMachine(),
             durable.DurableNames(),
             losses.DataLossMachine(),
+            inventory.InventoryMachine(),
         ),
     )
 

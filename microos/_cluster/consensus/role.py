@@ -24,7 +24,6 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.disk_retry import retry_while_full
 from microos._cluster.consensus.feed import FeedSnapshotChunk
 from microos._cluster.consensus.files import OpenLog, replay
 from microos._cluster.consensus.log import ReplicatedLog
@@ -124,6 +123,8 @@ class RaftRole:
         self._readiness.failed.set()
 
     async def _open(self, open_log: Callable[[], Awaitable[OpenLog]]) -> Replayed:
+        from microos._cluster.consensus.disk_retry import retry_while_full  # Clients have no log.
+
         log = await retry_while_full(self._clock, open_log, self._readiness.report_disk)
         return await self.replay(log)
 

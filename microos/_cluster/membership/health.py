@@ -54,6 +54,8 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     warning: _Names = ()
     failing: _Names = ()
     """Name hashes of the instances that are failing this node's calls (`router/_reports.py`)."""
+    has_events: bool = False
+    """Whether a client has reported that it joined, so that its departure is an event too."""
 
     def for_service(self, service: str) -> Health:
         """Return the health of one of the node's services."""
@@ -119,6 +121,10 @@ class HealthAnnouncer:
         failing = tuple(instances[:room])
         if failing != advert.failing:
             self._announce(failing=failing)
+
+    def set_has_events(self) -> None:
+        """Announce that this client takes part in platform events (`monitor/_own_events.py`)."""
+        self._announce(has_events=True)
 
     def _announce(self, **changes: object) -> None:
         self._advert = msgspec.structs.replace(self._advert, **changes)

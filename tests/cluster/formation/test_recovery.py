@@ -27,6 +27,7 @@ from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
 from microos.kv._losses import DataLossMachine
+from microos.monitor._inventory import InventoryMachine
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandOutcome
 from microos.sync._machine import LockMachine
@@ -59,7 +60,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
     machines = (
         *(LockMachine(), ConfigMachine(), EventMachine()),
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),
-        *(DurableMachine(), DurableNames(), DataLossMachine()),
+        *(DurableMachine(), DurableNames(), DataLossMachine(), InventoryMachine()),
     )
     try:
         files = await NodeFiles.load(runtime, cluster.settings.cluster)

@@ -25,6 +25,7 @@ from microos.event._group_machine import GroupMachine
 from microos.event._machine import EventMachine
 from microos.kv._durable_machine import DurableMachine, DurableNames
 from microos.kv._losses import DataLossMachine
+from microos.monitor._inventory import InventoryMachine
 from microos.raft.composite import CompositeMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
@@ -81,6 +82,7 @@ class NodesChecker(LogChecker):
             DurableMachine(),
             DurableNames(),
             DataLossMachine(),
+            InventoryMachine(),
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)

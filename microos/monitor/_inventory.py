@@ -1,0 +1,363 @@
+"""State machine 12, the inventory: the services and voters that should be running.
+
+    gossip ─▶ what is running ─┬─▶ leader (`_inventory_recorder.py`) ─▶ log ─▶ what should be
+                               └─▶ every node: should be, but isn't ◀──────────┘
+
+Gossip decides *whether* something is down, so outages are reported without a quorum. The log
+supplies the names, and the time at which an outage began, which therefore outlive every process. It
+has one entry per service rather than per instance, so restarting instances writes nothing.
+
+When the inventory is full, the outage of the service that ran for the shortest time makes room, so
+that throwaway names displace each other rather than real services. An untrusted machine has a quota
+and can only displace its own entries.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.callbacks import do_nothing
+from microos._base.types import NodeId, SessionId, is_untrusted, registered_id
+from microos._cluster.kernel import Kernel
+from microos._security.access import Authorizer
+from microos.discovery._discovery import Discovery, Instance
+from microos.discovery._record import is_internal
+from microos.errors import RejectedError
+from microos.gossip.members import MemberState
+from microos.raft.entry import CommandStamp
+from microos.raft.machine import TypedMachine
+
+NUMBER = 12
+
+RESTART_GRACE = 10.0
+"""Seconds that an outage must last to be recorded and, unless it began with a crash, to be a
+finding. The only worker of a service is usually recycled faster than that.
+"""
+
+FORGET_SCOPE = "microos:node:write"
+
+_Name = Annotated[str, msgspec.Meta(max_length=max(limits.NAME_LENGTH, limits.SERVICE_NAME_LENGTH))]
+_Time = Annotated[float, msgspec.Meta(ge=0.0, le=1e11)]
+
+
+class Outage(msgspec.Struct, frozen=True):
+    """A service without instances or a voter that is down, as returned by `Monitor.outages`.
+
+    Example:
+        >>> node.discovery.announce("billing", port=8080)
+        >>> node.discovery.withdraw("billing")
+        >>> [(each.kind, each.name, each.is_overdue) for each in node.monitor.outages()]
+        [('service', 'billing', False)]
+    """
+
+    kind: Literal["service", "node"]
+    """Whether a service or a voter is down."""
+    name: str
+    """The name of the service or the voter."""
+    since: float
+    """When the outage began, as Unix time."""
+    is_overdue: bool
+    """False while the outage could still be an ordinary restart, which is not a finding."""
+    last_node: str = ""
+    """The name of the node that ran the service's last instance, if it is known."""
+    node_id: str = ""
+    """The voter's node ID."""
+    address: str = ""
+    """The voter's last address, as `HOST:PORT`."""
+
+
+class ExpectedService(msgspec.Struct, frozen=True, array_like=True):
+    name: _Name
+    machine: _Name
+    """The untrusted machine whose quota the entry counts toward, or an empty string."""
+    first_seen: _Time
+    down_since: _Time = 0.0
+    """When the service lost its last instance, or 0 if it is running."""
+    last_node: _Name = ""
+
+
+class ExpectedVoter(msgspec.Struct, frozen=True, array_like=True):
+    node_id: NodeId
+    name: _Name
+    address: Annotated[str, msgspec.Meta(max_length=512)]
+    is_durable: bool
+    down_since: _Time = 0.0
+
+
+class UpdateInventory(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The leader's observations."""
+
+    running: tuple[ExpectedService, ...] = ()
+    """Services to add, or to mark as running."""
+    voters: tuple[ExpectedVoter, ...] = ()
+    """Voters to add, or to mark as running."""
+    down: tuple[tuple[_Name, _Time, _Name], ...] = ()
+    """The name, the time and the last node of services to mark as down, unless forgotten since."""
+    voters_down: tuple[tuple[NodeId, _Time], ...] = ()
+    retired: tuple[NodeId, ...] = ()
+
+
+class ForgetOutage(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    kind: Literal["service", "node"]
+    key: _Name
+    """The service's name or the voter's ID."""
+
+
+class InventoryChanged(msgspec.Struct, frozen=True):
+    """A command has changed the inventory."""
+
+
+class _InventoryState(msgspec.Struct, frozen=True, array_like=True):
+    services: tuple[ExpectedService, ...] = ()
+    voters: tuple[ExpectedVoter, ...] = ()
+
+
+Command = UpdateInventory | ForgetOutage
+
+
+class InventoryMachine(TypedMachine[Command, None, _InventoryState]):
+    """The expected services and voters. Other threads read them, so they are copied on write."""
+
+    number = NUMBER
+    name = "inventory"
+
+    def __init__(self) -> None:
+        self.load(_InventoryState())
+
+    def load(self, state: _InventoryState) -> None:
+        self.services = {each.name: each for each in state.services}
+        self.voters: dict[str, ExpectedVoter] = {each.node_id: each for each in state.voters}
+
+    def dump(self) -> _InventoryState:
+        return _InventoryState(tuple(self.services.values()), tuple(self.voters.values()))
+
+    def view(self, access: Authorizer) -> _InventoryState:
+        return self.dump()  # The member table reveals the same names.
+
+    def is_urgent_for(self, client_id: str) -> bool:
+        return False
+
+    def authorize(self, command: Command, access: Authorizer) -> None:
+        if isinstance(command, ForgetOutage):
+            access.require_scope(f"forget.{command.kind}", FORGET_SCOPE)
+        else:
+            super().authorize(command, access)
+
+    def execute(
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> None:
+        services, voters = dict(self.services), dict(self.voters)
+        if isinstance(command, ForgetOutage):
+            (services if command.kind == "service" else voters).pop(command.key, None)
+        else:
+            for service in command.running:
+                admit_service(services, service)
+            for name, since, last_node in command.down:
+                if name in services:
+                    services[name] = replace(services[name], down_since=since, last_node=last_node)
+            voters |= {each.node_id: each for each in command.voters}
+            for node_id, since in command.voters_down:
+                if node_id in voters:
+                    voters[node_id] = replace(voters[node_id], down_since=since)
+            for node_id in command.retired:
+                voters.pop(node_id, None)
+            oldest_first = sorted(voters.values(), key=lambda v: (not v.down_since, v.down_since))
+            for voter in oldest_first[: -limits.INVENTORY_VOTERS_MAX]:
+                del voters[voter.node_id]
+        self.services, self.voters = services, voters
+        events.append(InventoryChanged())
+
+    def check(self) -> None:
+        assert len(self.services) <= limits.INVENTORY_SERVICES_MAX
+        assert len(self.voters) <= limits.INVENTORY_VOTERS_MAX
+
+
+def admit_service(services: dict[str, ExpectedService], new: ExpectedService) -> bool:
+    """Add or replace an entry if there is room, and return whether there was. Cost: O(services)."""
+    if new.name not in services:
+        peers = [each for each in services.values() if new.machine in ("", each.machine)]
+        is_over_quota = bool(new.machine) and len(peers) >= limits.INVENTORY_MACHINE_SERVICES_MAX
+        if is_over_quota or len(services) >= limits.INVENTORY_SERVICES_MAX:
+            down = [
+                (each.down_since - each.first_seen, each.name) for each in peers if each.down_since
+            ]
+            if not down:
+                return False
+            del services[min(down)[1]]
+    services[new.name] = new
+    return True
+
+
+def machine_of(instances: Sequence[Instance]) -> str:
+    """Return the untrusted machine that runs all of the instances, or an empty string."""
+    machines = {registered_id(each.node) if is_untrusted(each.node) else "" for each in instances}
+    return machines.pop() if len(machines) == 1 else ""
+
+
+class ObservedLoss(msgspec.Struct, frozen=True):
+    """This node's own observation that a service has no instances."""
+
+    at: float
+    """The time on the node's monotonic clock."""
+    last_node: str = ""
+    machine: str = ""
+    is_crash: bool = False
+
+
+class Inventory:
+    """Compares the inventory with what gossip reports as running."""
+
+    def __init__(self, kernel: Kernel, discovery: Discovery) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._discovery = discovery
+        self._opened_at = self._clock.now()
+        self._known: Mapping[str, ExpectedService] = {}
+        self.machine = InventoryMachine()
+        self.losses: dict[str, ObservedLoss] = {}
+        """The outages that the log doesn't have yet, by service name."""
+        self.on_change = do_nothing
+        kernel.machines.register(self.machine, self._inventory_changed)
+        discovery._on_change = self._instances_changed
+
+    def _instances_changed(self, service: str, before: Sequence[Instance]) -> None:
+        if is_internal(service):
+            return
+        log = self._kernel.log
+        if self._discovery.instances(service):
+            self.losses.pop(service, None)
+        # A follower leaves an unknown name to the leader, because it may just have been forgotten.
+        elif service in self._known or log.leads() or not log.has_leader:
+            members, last = self._kernel.members.all(), before[0]
+            is_crash = any(m.node_id == last.node and m.state is MemberState.DEAD for m in members)
+            loss = ObservedLoss(self._clock.now(), last.name, machine_of(before), is_crash)
+            if service in self._known or len(self.losses) < limits.INVENTORY_MACHINE_SERVICES_MAX:
+                self.losses[service] = loss
+        self.on_change()
+
+    def _inventory_changed(self, event: object) -> None:
+        before, self._known = self._known, self.machine.services
+        for name in before.keys() - self._known.keys():
+            self.losses.pop(name, None)
+        for name, entry in self._known.items():
+            if entry.down_since and entry != before.get(name):
+                self.losses.pop(name, None)
+            elif not entry.down_since and not self._discovery.instances(name):
+                self.losses.setdefault(name, ObservedLoss(self._clock.now()))
+        self.on_change()
+
+    def to_wall(self, at: float) -> float:
+        """Convert a time on the node's monotonic clock to Unix time."""
+        return self._clock.wall() - (self._clock.now() - at)
+
+    def service_outages(self) -> Iterator[Outage]:
+        """Yield the expected services that have no instances, sorted by name. Thread-safe."""
+        expected, losses, now = self.machine.services, dict(self.losses), self._clock.now()
+        has_leader = self._kernel.log.has_leader
+        for name in sorted({*expected, *losses}):
+            entry, loss = expected.get(name), losses.get(name)
+            if self._discovery.instances(name):
+                continue
+            if entry is not None and entry.down_since and (has_leader or loss is None):
+                yield Outage("service", name, entry.down_since, True, entry.last_node)
+            elif loss is not None:
+                is_overdue = loss.is_crash or now >= loss.at + RESTART_GRACE
+                if entry is not None or not has_leader or now < loss.at + RESTART_GRACE:
+                    yield Outage("service", name, self.to_wall(loss.at), is_overdue, loss.last_node)
+
+    def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:
+        """Yield each expected voter with its state. Cost: O(voters × members).
+
+        A voter is retired once it has been demoted, decommissioned or revoked, or once a new node
+        has taken its place. Automatic replacement only retires a voter without a data directory,
+        because one with a directory was meant to come back.
+        """
+        kernel, now = self._kernel, self._clock.now()
+        views, voters = kernel.members.adverts.group(), kernel.log.configuration.voters
+        live = [m for m in kernel.members.all() if m.state <= MemberState.SUSPECT]
+        names = {m.name for m in live if not m.is_client}
+        addresses = {str(m.address) for m in live if m.node_id in voters}
+        machines = kernel.registered.members if kernel.registered is not None else {}
+        for voter in self.machine.voters.values():
+            node_id, view = voter.node_id, views.get(voter.node_id)
+            state = "unknown" if view is None else view.state
+            if any(member.node_id == node_id for member in live):
+                yield voter, "up" if node_id in voters else "retired"
+            elif (
+                state == "left"
+                or (node_id in machines and machines[node_id].revoked)
+                or voter.name in names
+                or voter.address in addresses
+                or not (voter.is_durable or node_id in voters)
+            ):
+                yield voter, "retired"
+            else:
+                at = self._opened_at if view is None else view.since
+                patience = max(RESTART_GRACE, kernel.settings.raft.dead_after)
+                since = voter.down_since or self.to_wall(at)
+                age = max(now - at, self._clock.wall() - since)
+                is_overdue = state == "dead" or age >= patience
+                yield (
+                    voter,
+                    Outage("node", voter.name, since, is_overdue, "", node_id, voter.address),
+                )
+
+    def voter_outages(self) -> list[Outage]:
+        """Return the expected voters that are down, sorted by name."""
+        outages = (state for _, state in self.voter_states() if isinstance(state, Outage))
+        return sorted(outages, key=lambda outage: outage.name)
+
+    async def forget_service(self, service: str, timeout: float) -> None:
+        """See `Monitor.forget_service`."""
+        self._kernel.access.require_scope("forget.service", FORGET_SCOPE)
+        await self._kernel.log.barrier(timeout=timeout / 2)
+        if instances := self._discovery.instances(service):
+            raise RejectedError(
+                f"service {service!r} is still running on {instances[0].name}; stop all of its "
+                f"instances first (`microos services {service}` lists them)",
+                reason="needed",
+            )
+        if all(outage.name != service for outage in self.service_outages()):
+            raise RejectedError(
+                f"there is no service named {service!r}; `microos services` lists the services",
+                reason="unknown_endpoint",
+            )
+        self.losses.pop(service, None)
+        await self._forget(ForgetOutage("service", service), timeout / 2)
+
+    async def forget_node(self, node: str, timeout: float) -> None:
+        """See `Monitor.forget_node`."""
+        kernel = self._kernel
+        kernel.access.require_scope("forget.node", FORGET_SCOPE)
+        await kernel.log.barrier(timeout=timeout / 2)
+        members = [m for m in kernel.members.all() if node in (m.name, m.node_id)]
+        dead = [m.node_id for m in members if m.state is MemberState.DEAD]
+        voters = [v.node_id for v in self.machine.voters.values() if node in (v.name, v.node_id)]
+        node_ids, ring = {*dead, *voters}, kernel.ring.current()[0]
+        owners = (each.node_id for each in ring.holdings if each not in ring.decommissioned)
+        problem = ""
+        if any(member.state <= MemberState.SUSPECT for member in members):
+            problem = "is still running; run `microos leave` on it to remove it from the cluster"
+        elif not node_ids:
+            raise RejectedError(
+                f"no node named {node!r} is down; `microos members` lists the nodes",
+                reason="unknown_endpoint",
+            )
+        elif not node_ids.isdisjoint(kernel.log.configuration.voters):
+            problem = "is still a voter; restart it, or start another node to take over its vote"
+        elif not node_ids.isdisjoint(owners):
+            problem = f"still owns replicas; wait, or run `microos ring force-remove {node}`"
+        if problem:
+            raise RejectedError(f"node {node!r} {problem}", reason="needed")
+        for node_id in voters:
+            await self._forget(ForgetOutage("node", node_id), timeout / 2)
+        known = {member.node_id for member in kernel.members.all()}
+        for node_id in dead:
+            if node_id in known and not is_untrusted(node_id) and not kernel.local.is_untrusted:
+                kernel.members.forget(node_id)
+
+    async def _forget(self, command: ForgetOutage, timeout: float) -> None:
+        await self._kernel.log.execute(InventoryMachine, command, timeout=timeout)
