@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from microos.discovery._discovery import Instance
     from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, CallStatistics, NodeTraffic, TrafficHistory
+    from microos.monitor._checks import CheckResult
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The length, in seconds, of the time window that statistics and charts cover."""
@@ -163,7 +164,9 @@ class ClusterView:
         self.statistics = node.statistics()
         self.members = current_members(node)
         self.states = {member.name: member.state.name.lower() for member in self.members}
-        self.services = {name: node.discovery.instances(name) for name in node.discovery.services()}
+        self.down_since = {each.service: each.down_since for each in node.monitor.services()}
+        """When each service lost its last instance, or None if it has instances."""
+        self.services = {name: node.discovery.instances(name) for name in self.down_since}
         self.served: dict[str, list[Instance]] = {name: [] for name in self.states}
         """The instances on each node, by node name."""
         for instances in self.services.values():
@@ -196,6 +199,15 @@ class ClusterView:
         return worst_level(
             [health_of(self.services[service]), severity(failing) if failing else "ok"]
         )
+
+
+async def failing_checks(caller: AdminCaller, service: str = "") -> list[CheckResult]:
+    """Return the failing checks if the caller may read them, and update `caller.missing`."""
+    if not caller.access.has_scope("health", "microos:service:read"):
+        return []
+    found = await caller.node.monitor._failing_checks(caller.timeout / 4, service)
+    caller.missing = tuple(sorted({*(caller.missing or ()), *found.missing}))
+    return found.checks
 
 
 def current_members(node: Node) -> list[GossipMember]:

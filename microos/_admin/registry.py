@@ -127,6 +127,8 @@ class AdminOperation:
     """A predicate that identifies "not found" results, which the HTTP API reports as 404."""
     readers: int = 8
     """The maximum number of HTTP clients that can read the operation's stream concurrently."""
+    has_envelope: bool = True
+    """Whether the HTTP API wraps the result in an object with the keys `meta` and `data`."""
     cloudevents: bool = False
     """Whether the HTTP API uses the CloudEvents format (`http/_events.py`) without an envelope."""
 

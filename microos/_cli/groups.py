@@ -10,7 +10,7 @@ from microos._cli.target import click, global_options
 SECTIONS = {
     "": {
         "Cluster": "overview status members doctor top console ring leave",
-        "Service": "services health schema call route",
+        "Service": "services health schema call route forget",
         "Data": "config kv db",
         "Messaging": "publish subscribe event",
         "Coordination": "lock leader locks unlock",

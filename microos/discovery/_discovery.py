@@ -443,6 +443,13 @@ class Discovery(Handle):
         """
         return self._watches.watch(service, lambda: self.instances(service))
 
+    def _servers(self) -> Iterator[Instance]:
+        """Yield the instances that were announced with a port or a URL of their own."""
+        for name in self.services():
+            for instance, record in zip(self._snapshot[name], self._listed[name], strict=True):
+                if record.port or "url" in record.labels:
+                    yield instance
+
     def _count_recent(self, service: str) -> int:
         """Count a service's instances, including those whose nodes died in the last minute."""
         now = self._clock.now()

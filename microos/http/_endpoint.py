@@ -232,7 +232,9 @@ class OperationEndpoint:
             return json_response(events, media_type=cloudevents.BATCH)
         if is_read and operation.is_absent(result):
             raise RejectedError(f"{unquote(caller.path)} does not exist", reason="unknown_endpoint")
-        response = json_response({"meta": meta, "data": result})
+        response = json_response(
+            {"meta": meta, "data": result} if operation.has_envelope else result
+        )
         if self._version_reader and hasattr(result, "version"):
             response.headers["ETag"] = tag = f'"{result.version}"'
             if is_read and tag in request.headers.get("if-none-match", ""):

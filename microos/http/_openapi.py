@@ -143,7 +143,8 @@ def _success(binding: HttpBinding, result: Schema, meta: Schema) -> Schema:
     if operation.cloudevents:
         return {"200": _response("The events.", BATCH, _array(CLOUD_EVENT))}
     data = _array(result) if operation.is_stream else result
-    responses = {"200": _response("The result.", JSON, _object(meta=meta, data=data))}
+    body = _object(meta=meta, data=data) if operation.has_envelope else data
+    responses = {"200": _response("The result.", JSON, body)}
     if binding.method == "GET" and binding.version_reader():
         responses["304"] = {"description": "Not modified: `If-None-Match` is still current."}
     return responses

@@ -7,7 +7,7 @@ statistics aren't replicated, so reading them requires querying every node.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -28,7 +28,7 @@ from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED
-from microos._telemetry.metric_registry import MetricFamily
+from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.span_recorder import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import is_internal, services_of
@@ -297,6 +297,7 @@ class Monitor(Handle):
         self._discovery = discovery
         self._router = router
         self._inventory = Inventory(kernel, discovery)
+        kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         self._checks = CheckRunner(kernel, name, checks)
         self._checks_query = ClusterQuery[list[CheckResult]](
             kernel,
@@ -465,6 +466,11 @@ class Monitor(Handle):
         """
         is_down = any(each.name == service for each in self._inventory.service_outages())
         nodes = () if is_down else nodes_serving(self._discovery, service)
+        return await self._query_checks(service, nodes, timeout)
+
+    async def _query_checks(
+        self, service: str, nodes: Collection[str] | None, timeout: float
+    ) -> ClusterChecks:
         responses, missing = await self._checks_query.ask(b"", timeout, nodes=nodes)
         checks = [
             msgspec.structs.replace(result, node=name)
@@ -474,6 +480,29 @@ class Monitor(Handle):
         ]
         checks.sort(key=lambda result: (result.service, result.name, result.node))
         return ClusterChecks(checks, missing)
+
+    async def _failing_checks(self, timeout: float, service: str = "") -> ClusterChecks:
+        """Like `checks`, but only for failures, so it only queries nodes that gossip one."""
+        nodes = {
+            each.node
+            for each in self._discovery.all_instances()
+            if each.health != "passing" and each.reachable and service in ("", each.service)
+        }
+        if not nodes:
+            return ClusterChecks([], ())
+        found = await self._query_checks(service, nodes, timeout)
+        failing = [each for each in found.checks if each.state in ("warning", "critical")]
+        return ClusterChecks(failing, found.missing)
+
+    async def _instance_counts(self, timeout: float) -> list[MetricFamily]:
+        samples = [
+            Sample((each.service, health), float(getattr(each, health)))
+            for each in self.services()
+            for health in HEALTH
+        ]
+        description = "Instances of each service, by health. All are 0 while a service is down."
+        labels = "service", "health"
+        return [MetricFamily("microos_service_instances", "gauge", description, labels, samples)]
 
     async def statistics(self, *, timeout: float = 1.0) -> ClusterUsage:
         """Return the resource usage and handler statistics of all nodes.

@@ -64,6 +64,7 @@ from microos.http._endpoint import HttpCaller
 from microos.kv._durable import DurableGet, PollDurableChanges
 from microos.kv._durable_machine import DeclareDurableBucket, DurableNames
 from microos.log._recent import recent
+from microos.monitor._inventory import ForgetOutage, InventoryMachine, UpdateInventory
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.store import name_of
 from microos.rpc.messages import APPLICATION
@@ -414,6 +415,7 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: submit(node, AuthMachine, RemoveRule(AUDIT, 1)),
     lambda node: submit(node, AuthMachine, SetPolicyMode(AUDIT, "off")),
     lambda node: submit(node, OwnershipMachine, DecommissionOwners(())),
+    lambda node: submit(node, InventoryMachine, UpdateInventory()),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
     lambda node: submit(
         node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
@@ -435,7 +437,7 @@ SCOPE_ONLY = """
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate view.cluster view.overview view.metrics view.changes view.service_map
-    view.services view.service view.nodes view.raft
+    view.services view.service view.nodes view.raft forget.service forget.node prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""
 
@@ -451,7 +453,7 @@ OPEN_ENDPOINTS = {
         for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
     ),
     "the client reports about itself": """
-        microos.auth.report microos.history.store microos.metrics.final microos.traces.keep
+        microos.auth.report microos.history.store microos.metrics.final microos.traces.keep microos.events.report
     """,
     "it shares its handler with microos.kv.relay": "microos.kv.forward",
     "every node needs it": """

@@ -20,7 +20,7 @@ from tests.sim.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim]
 
 STOPPED, KILLED, LEAF, SCRIPT = range(3, 7)
-CHARGE = microos.remote("payments.charge")
+CHARGE = microos.remote("payments.charge", returns=type(None))
 
 
 @pytest.mark.parametrize("is_untrusted", [False, True])

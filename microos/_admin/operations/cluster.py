@@ -82,7 +82,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
     known, now, wall = node.members(), caller.clock.now(), caller.clock.wall()
     heartbeats = node.discovery.heartbeats(limit=len(known))
     last_seen = {each.node: round(max(0.0, wall - each.time), 3) for each in heartbeats}
-    rows = []
+    rows: dict[str, MemberStatus] = {}
     for member in known if all else listed_members(known):
         health, is_alive = health_of(member), member.state <= MemberState.SUSPECT
         row = project(
@@ -95,8 +95,14 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
             seconds=round(max(0.0, now - member.since), 3),
             last_seen=last_seen.get(member.node_id),
         )
-        rows.append(row)
-    return rows
+        rows[member.node_id] = row
+    for each in node.monitor.outages():
+        if each.kind == "node":  # Gossip may have forgotten the voter, or when it went down.
+            row = MemberStatus(
+                each.name, each.address, "dead", None, 0, 0, 0, each.node_id, {}, None
+            )
+            rows.setdefault(each.node_id, row).seconds = round(max(0.0, wall - each.since), 3)
+    return list(rows.values())
 
 
 def _show_status(status: Any, _: Arguments) -> Output:

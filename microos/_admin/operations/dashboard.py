@@ -327,6 +327,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         status.leader,
         [(member.name, member.state) for member in node.members()],
         [(each.name, each.health, each.version) for each in node.discovery.all_instances()],
+        [each.name for each in node.monitor.outages()],
     )
     replicated = ("config", "locks", "streams", "events", "access")
     traffic = ("overview", "service-map", "services", "nodes", "raft", "metrics")

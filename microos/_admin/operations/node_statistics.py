@@ -7,26 +7,27 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 
-from microos._admin.cluster_view import ClusterView, Period, milliseconds
+from microos._admin.cluster_view import ClusterView, Period, failing_checks, milliseconds
 from microos._admin.registry import AdminCaller, view
-from microos._base.types import registered_id
+from microos._base.types import NodeId, registered_id
 
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.auth._cluster import AdmittedMachine
+    from microos.monitor._checks import CheckResult
 
 RaftRoleName = Literal["leader", "follower", "learner", "observer"]
 
 
 class NodeDetail(Struct):
-    """A member, or a machine whose access has been revoked (state `revoked`)."""
+    """A member, a voter that is down (state `dead` or `stopped`), or a `revoked` machine."""
 
     name: str
     id: str
     address: str
     state: str
     since: int | None = None
-    """When the node became suspect or dead, or was revoked, in Unix milliseconds."""
+    """When the node entered a state other than `alive`, in Unix milliseconds."""
     zone: str = ""
     incarnation: int = 0
     services: list[str] = []
@@ -43,6 +44,8 @@ class NodeDetail(Struct):
     """
     memory_bytes: int | None = None
     uptime_s: float | None = None
+    checks: list[CheckResult] = []
+    """The health checks that are failing, with their output."""
 
 
 @view(
@@ -68,7 +71,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
         for each in machines
         if each.revoked_at is not None
     }
-    rows = []
+    checks, rows = await failing_checks(caller), {}
     for member in (each for each in cluster.members if each.node_id not in revoked):
         name, state = member.name, cluster.states[member.name]
         report, cpu = cluster.last_reports.get(name), cluster.traffic.cpu.get(name)
@@ -85,6 +88,7 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
             slots=slots[member.node_id],
             rights=rights.get(registered_id(member.node_id), ""),
             cpu=cpu[-1] if cpu else None,
+            checks=[each for each in checks if each.node == name],
         )
         if report is not None:
             row.version, row.memory_bytes, row.uptime_s = (
@@ -92,8 +96,14 @@ async def list_nodes(node: Node, span: Period = 900, *, caller: AdminCaller) -> 
                 report.memory,
                 report.uptime,
             )
-        rows.append(row)
-    return [*rows, *revoked.values()]
+        rows[member.node_id] = row
+    stopped = {each.node for each in node.monitor.nodes() if each.state == "left"}
+    for each in node.monitor.outages():
+        if each.kind == "node":
+            state = "stopped" if each.node_id in stopped else "dead"
+            row = NodeDetail(each.name, each.node_id, each.address, state)
+            rows.setdefault(NodeId(each.node_id), row).since = milliseconds(each.since)
+    return [*rows.values(), *revoked.values()]
 
 
 def _rights(machine: AdmittedMachine) -> str:

@@ -14,6 +14,8 @@ from microos._admin.cluster_view import (
     ClusterView,
     HealthLevel,
     Period,
+    failing_checks,
+    milliseconds,
     rates_of,
     repeat_points,
 )
@@ -24,6 +26,7 @@ from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.monitor._checks import CheckResult
 
 
 class ServiceMapEntry(CallRates):
@@ -67,6 +70,8 @@ class ServiceTraffic(CallHistory):
     """The fraction of calls that each version receives."""
     instances: int
     instances_up: int
+    down_since: int | None
+    """When the service lost its last instance, in Unix milliseconds, or null if it has any."""
 
 
 @view("view.services", "GET /services", scope="microos:service:read", resource="services")
@@ -95,6 +100,7 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
         versions={v: split[v] if v in split else rest * counts[v] / others for v in counts},
         instances=len(instances),
         instances_up=sum(instance.state == "alive" for instance in instances),
+        down_since=milliseconds(since) if (since := cluster.down_since[name]) else None,
     )
 
 
@@ -107,6 +113,8 @@ class InstanceTraffic(CallRates):
     version: str
     in_flight: int | None
     """The number of running handlers, or null if the node didn't respond."""
+    health: str
+    """The worst state among the instance's health checks."""
     handler_p99_ms: float | None = None
     """The latency of the handlers alone, without the time that calls wait before they start."""
 
@@ -129,6 +137,8 @@ class ServiceDetail(ServiceTraffic):
     """The chart points for `p50` and `p99`, in milliseconds."""
     annotations: list[ChartAnnotation]
     alerts: list[Alert]
+    checks: list[CheckResult]
+    """The health checks that are failing, with their output."""
 
 
 @view(
@@ -145,7 +155,7 @@ async def describe(
     cluster = await ClusterView.with_traffic(caller, span)
     if name not in cluster.services:
         raise RejectedError(
-            f"service {name!r} has no instances; `microos services` lists the running services",
+            f"there is no service named {name!r}; `microos services` lists the services",
             reason="unknown_endpoint",
         )
     traffic, instances, endpoints = cluster.traffic, [], []
@@ -156,7 +166,14 @@ async def describe(
         handled = traffic.handlers.get((name, each.name), traffic.idle).quantile(0.99)
         instances.append(
             InstanceTraffic(
-                *rates, each.name, each.address, each.state, each.version, running, handled
+                *rates,
+                each.name,
+                each.address,
+                each.state,
+                each.version,
+                running,
+                each.health,
+                handled,
             )
         )
     for function in node.discovery.endpoints(name):
@@ -180,6 +197,7 @@ async def describe(
             f"p{p}": repeat_points(traffic.of_service(name).quantiles(p / 100)) for p in (50, 99)
         },
         annotations=annotations_of(cluster),
+        checks=await failing_checks(caller, name),
         alerts=[
             alert_of(each, cluster) for each in findings if (each.kind, each.subject) in subjects
         ],

@@ -46,6 +46,8 @@ class ServiceSummary(Struct):
     endpoints: tuple[str, ...]
     stale: bool
     """Whether the node has lost contact with most members."""
+    down_since: float | None
+    """When the service lost its last instance, as Unix time, or null if it has instances."""
 
 
 class InstanceStatus(Struct):
@@ -75,9 +77,13 @@ class TrafficShare(Struct):
     share: str
 
 
+def _health_cell(row: Mapping[str, Any]) -> str:
+    return f"down since {time_cell('down_since')(row)}" if row.get("down_since") else row["health"]
+
+
 def _catalog(columns: str) -> Renderer:
     def show(rows: Any, _: Arguments) -> Output:
-        yield TextTable(rows, columns)
+        yield TextTable(rows, columns, health=_health_cell)
         if any(row["stale"] for row in rows):
             yield StderrNotice(
                 "warning: the node has lost contact with most members, so this list may be stale"
@@ -102,6 +108,7 @@ async def services(node: Node) -> list[ServiceSummary]:
             len(discovery.instances(each.service)),
             discovery.endpoints(each.service),
             discovery.is_stale,
+            each.down_since,
         )
         for each in node.monitor.services()
     ]
@@ -167,7 +174,9 @@ async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
 
 
 def _show_health(report: Any, _: Arguments) -> Output:
-    yield TextTable(report["services"], "service health passing warning critical")
+    yield TextTable(
+        report["services"], "service health passing warning critical", health=_health_cell
+    )
     if failed := [check for check in report["checks"] if check["state"] != "passing"]:
         yield TextTable(failed, "service check node state note", check=lambda row: row["name"])
     yield from missing_notice(report["missing"])
@@ -177,8 +186,9 @@ def _show_health(report: Any, _: Arguments) -> Output:
 async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
     """Show the health of services and their failing checks.
 
-    The table counts each service's instances by health state. With SERVICE, only
-    that service is shown. With --json, the output includes the passing checks too.
+    The table counts each service's instances by health state. A service without instances is
+    listed as down until it returns or you run `microos forget service`. With SERVICE, only that
+    service is shown. With --json, the output includes the passing checks too.
 
     Examples:
         microos health

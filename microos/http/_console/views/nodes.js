@@ -7,6 +7,7 @@ import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { None, StatusIcon } from "../widgets.js";
+import { FailingChecks, ForgetButton } from "./outages.js";
 
 const SLOTS = 1024;
 const MAX_ARC_SLOTS = 250;
@@ -165,6 +166,16 @@ function describeState({ state, incarnation, since }) {
 
 function NodeSummary({ node }) {
   const services = node.services.map((service) => service.split(" ")[0]);
+  const isDown = ["dead", "stopped"].includes(node.state);
+  const forget = html`
+    <${ForgetButton} key=${node.id} kind="node" name=${node.name} />
+  `;
+  const details = html`
+    <div style="margin-bottom:2rem">
+      <${FailingChecks} checks=${node.checks} />
+      ${isDown && forget}
+    </div>
+  `;
   return html`
     <div class="note ${node.state === "alive" ? "" : "warn"}" style="margin-bottom:1rem">
       <div class="row between wrap">
@@ -183,6 +194,7 @@ function NodeSummary({ node }) {
         </span>
       </div>
     </div>
+    ${(isDown || node.checks.length > 0) && details}
   `;
 }
 
@@ -210,7 +222,7 @@ function NodeRow({ node, selected, onHover }) {
     >
       <td>
         <span class="row nowrap">
-          <${StatusIcon} status=${state} />
+          <${StatusIcon} status=${state === "stopped" ? "left" : state} />
           <a
             class="cover"
             aria-current=${selected ? "true" : undefined}
@@ -222,6 +234,12 @@ function NodeRow({ node, selected, onHover }) {
             state !== "alive" &&
             html`
               <span class="warn">${state}</span>
+            `
+          }
+          ${
+            node.checks.length > 0 &&
+            html`
+              <span class="warn mid">failing checks</span>
             `
           }
         </span>

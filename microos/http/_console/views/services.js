@@ -2,12 +2,13 @@
 import { useState } from "preact/hooks";
 import { Chart, Sparkline } from "../charts.js";
 import { useRoute, useTimeRange } from "../context.js";
-import { errorLevel, formatMs, formatPercent, formatRate } from "../format.js";
+import { errorLevel, formatAge, formatMs, formatPercent, formatRate } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, SearchInput, StatusIcon, TimeRangeSelect } from "../widgets.js";
 import { CallDialog } from "./call-dialog.js";
+import { FailingChecks, ForgetButton } from "./outages.js";
 import { TrafficSplit } from "./traffic-split.js";
 
 const SLOW_P99_MS = 500;
@@ -56,12 +57,17 @@ function VersionTag({ version, share }) {
 }
 
 function ServiceRow({ service }) {
-  const { name, health, instances, instances_up } = service;
+  const { name, health, instances, instances_up, down_since } = service;
   const tags = Object.entries(service.versions).map(
     ([version, share]) => html`
       <${VersionTag} version=${version} share=${share} />
     `,
   );
+  const down = html`
+    <span class="error nowrap" title=${new Date(down_since).toLocaleString("en-GB")}>
+      went down ${formatAge(down_since)}
+    </span>
+  `;
   const degraded = html`
     <span class="warn">${instances_up} of ${instances}</span>
   `;
@@ -73,6 +79,7 @@ function ServiceRow({ service }) {
           <span class="truncate">
             <a class="cover" href="#/services/${encodeURIComponent(name)}">${name}</a>
           </span>
+          ${down_since && down}
         </span>
       </td>
       <td class="wide"><span class="row" style="gap:.25rem">${tags}</span></td>
@@ -92,7 +99,7 @@ function ServiceTable({ services, filter }) {
   }
   const rows = services
     .filter(({ name }) => name.includes(filter))
-    .sort((a, b) => b.error_rate - a.error_rate)
+    .sort((a, b) => !a.down_since - !b.down_since || b.error_rate - a.error_rate)
     .map(
       (service) => html`
         <${ServiceRow} key=${service.name} service=${service} />
@@ -154,6 +161,15 @@ function ServiceAlert({ level, title, text, links }) {
         )}
       </span>
     </div>
+  `;
+}
+
+function Downtime({ name, down_since }) {
+  return html`
+    <section class="sec">
+      <h2>Down since ${new Date(down_since).toLocaleString("en-GB")}</h2>
+      <${ForgetButton} kind="service" name=${name} />
+    </section>
   `;
 }
 
@@ -328,6 +344,13 @@ function ServiceDetail({ name }) {
           <${ServiceAlert} ...${alert} />
         `,
       )}
+      ${
+        service.down_since &&
+        html`
+          <${Downtime} ...${service} />
+        `
+      }
+      <${FailingChecks} checks=${service.checks} />
       <div class="half">
         <${Latency} service=${service} />
         <${Connections} service=${service} />

@@ -1,0 +1,81 @@
+"""HTTP service discovery for Prometheus (`http_sd_configs`).
+
+Source: https://prometheus.io/docs/prometheus/latest/http_sd/
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from microos._admin.parameters import ServiceName
+from microos._admin.registry import view
+from microos.errors import UnavailableError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.discovery._discovery import Instance
+
+
+class TargetGroup(Struct):
+    targets: list[str]
+    labels: dict[str, str]
+
+
+@view(
+    "prometheus.targets",
+    "GET /prometheus/targets",
+    scope="microos:service:read",
+    resource="instances",
+    has_envelope=False,
+)
+async def targets(node: Node, service: ServiceName = "") -> list[TargetGroup]:
+    """Return the announced HTTP servers, in the format of Prometheus HTTP service discovery.
+
+    Args:
+        service: Only return this service's servers.
+    """
+    # Prometheus keeps its previous targets after an error, but would adopt an incomplete list.
+    if not node.statistics().ready or node.discovery.is_stale:
+        raise UnavailableError(
+            f"node {node.name!r} is not in contact with most of the cluster, so its list of "
+            "services may be incomplete; ask another node"
+        )
+    groups: dict[tuple[str, str, str], TargetGroup] = {}
+    for instance in node.discovery._servers():
+        if service in ("", instance.service) and (group := _group_of(instance)):
+            # Every worker of a server announces the same address, which is scraped only once.
+            key = instance.service, group.targets[0], group.labels["__metrics_path__"]
+            groups.setdefault(key, group)
+    return [groups[key] for key in sorted(groups)]
+
+
+def _group_of(instance: Instance) -> TargetGroup | None:
+    """Return an instance's target, or None if its URL isn't a valid HTTP URL."""
+    from urllib.parse import urlsplit
+
+    from microos.service._external import parse_address
+
+    try:
+        address, url = parse_address(instance.service, instance.url), urlsplit(instance.url)
+    except ValueError:
+        return None
+    if url.scheme not in ("http", "https"):
+        return None
+    meta = {
+        "service": instance.service,
+        "version": instance.version,
+        "node": instance.name,
+        "zone": instance.zone,
+        "health": instance.health,
+        "url": instance.url,
+        # One invalid label name would make Prometheus reject the whole response.
+        **{f"label_{re.sub('[^A-Za-z0-9_]', '_', k)}": v for k, v in instance.labels.items()},
+    }
+    path = instance.labels.get("metrics_path") or f"{url.path.rstrip('/')}/metrics"
+    labels = {f"__meta_microos_{name}": value for name, value in meta.items()}
+    return TargetGroup(
+        [str(address)], {"__scheme__": url.scheme, "__metrics_path__": path, **labels}
+    )
