@@ -416,6 +416,7 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: submit(node, AuthMachine, SetPolicyMode(AUDIT, "off")),
     lambda node: submit(node, OwnershipMachine, DecommissionOwners(())),
     lambda node: submit(node, InventoryMachine, UpdateInventory()),
+    lambda node: submit(node, InventoryMachine, ForgetOutage("service", "shop")),
     lambda node: submit(node, DurableNames, DeclareDurableBucket("other")),
     lambda node: submit(
         node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)

@@ -12,6 +12,7 @@ import { FailingChecks, ForgetButton } from "./outages.js";
 import { TrafficSplit } from "./traffic-split.js";
 
 const SLOW_P99_MS = 500;
+const CHECK_ICONS = { warning: "warn", critical: "error" };
 
 function CallStatsHeaders() {
   return html`
@@ -278,6 +279,7 @@ function Instances({ instances }) {
   const renderInstance = ({
     node,
     state,
+    health,
     version,
     rate,
     in_flight,
@@ -289,7 +291,7 @@ function Instances({ instances }) {
     <tr class="go">
       <td>
         <span class="row">
-          <${StatusIcon} status=${state} />
+          <${StatusIcon} status=${(state === "alive" && CHECK_ICONS[health]) || state} />
           <a class="cover" href="#/nodes/${node}">${node}</a>
         </span>
       </td>
