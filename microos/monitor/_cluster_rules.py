@@ -92,6 +92,26 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
+def _check_missing_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the voters that have stopped, have been replaced, or are unknown to gossip."""
+    reported = {finding.subject for finding in _check_dead_nodes(snapshot)}
+    for outage in snapshot.outages:
+        if outage.kind == "node" and outage.is_overdue and outage.name not in reported:
+            name = outage.name
+            is_voter = not {name, outage.node_id}.isdisjoint(snapshot.own.voters)
+            yield Finding(
+                "node_down",
+                "critical" if is_voter else "warning",
+                "node",
+                name,
+                f"voter {name} is down" if is_voter else f"{name} is down, and has lost its vote",
+                f"restart it, or start a new node to replace it: {snapshot.join_command}"
+                if is_voter
+                else f"restart it or, if it won't return, run `microos forget node {name}`",
+                outage.since,
+            )
+
+
 def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if snapshot.is_paused:
         yield Finding(
@@ -364,7 +384,7 @@ def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
-QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_replication)
+QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_missing_voters, _check_replication)
 NODE_RULES = (_check_unresponsive, _check_disks, _check_memory)
 RISK_RULES = (
     _check_data_loss,

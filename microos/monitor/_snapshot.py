@@ -37,6 +37,8 @@ from microos.kv._losses import DataLoss
 from microos.log._logs import Logs
 from microos.log._recent import LogLine
 from microos.metrics._history import History
+from microos.monitor._checks import CheckResult
+from microos.monitor._inventory import Outage
 from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
 from microos.settings import MonitorSettings, SyncSettings
@@ -131,6 +133,9 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The names of the nodes that were asked for probe results."""
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
+    outages: tuple[Outage, ...] = ()
+    checks: tuple[CheckResult, ...] = ()
+    """The failing health checks of the nodes that responded."""
     locks: tuple[LockUsage, ...] = ()
     """Empty without a leader, because the leases in the local replica may have expired long ago."""
     lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
@@ -185,6 +190,9 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         if kernel.log.has_leader:
             fields["durable"] = await node.kv.durable_usage(timeout=timeout)
 
+    async def read_checks() -> None:
+        fields["checks"] = tuple((await node.monitor._failing_checks(timeout)).checks)
+
     async def read(what: str, reader: Callable[[], Awaitable[None]]) -> None:
         unknown[what] = f"no response within {timeout:g} s"
         try:
@@ -199,6 +207,7 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         nursery.start_soon(read, "the logs", read_logs)
         nursery.start_soon(read, "the consumer groups", read_groups)
         nursery.start_soon(read, "the durable buckets", read_durable)
+        nursery.start_soon(read, "the health checks", read_checks)
 
     owners: set[NodeId] = set()
     try:
@@ -234,6 +243,7 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         starts=dict(Counter(change.service for change in changes if change.kind == "created")),
         loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
         unknown=dict(sorted(unknown.items())),
+        outages=node.monitor.outages(),
         **fields,
     )
 

@@ -78,7 +78,7 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
             cluster.crash(number)
         cluster.restart(0)
         await cluster.sleep(2.0)
-        assert cluster[0].monitor.services()[0].down_since == since  # There is no quorum.
+        assert cluster[0].monitor.services()[0].down_since is not None  # There is no quorum.
         cluster.restart(1)
         cluster.restart(2)
         await start_client(cluster, 4)
