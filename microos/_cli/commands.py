@@ -17,7 +17,7 @@ from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
-from microos._cli import completion
+from microos._cli import access, backup, completion, console, lock, logs, overview, route  # noqa: F401
 from microos._cli.derived import LOCAL_COMMANDS, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_error
 from microos._cli.groups import Command, CommandGroup

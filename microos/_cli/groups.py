@@ -33,6 +33,7 @@ SECTIONS = {
         "Failure": "failing dead-letters retry-one retry skip",
         "Storage": "retention",
     },
+    "forget": {"Write": "service node"},
     "kv": {"Read": "list get scan watch", "Write": "put incr delete"},
     "log": {"Write": "level"},
     "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},

@@ -98,9 +98,10 @@ class InventoryRecorder:
         for voter, state in inventory.voter_states():
             if state == "retired":
                 retired.append(voter.node_id)
-            elif isinstance(state, Outage) and not voter.down_since:
-                if self._has_lasted(wall - state.since):
-                    voters_down.append((voter.node_id, state.since))
+            elif voter.down_since or not isinstance(state, Outage):
+                continue
+            elif self._has_lasted(wall - state.since):
+                voters_down.append((voter.node_id, state.since))
         return UpdateInventory(
             running, self._unrecorded_voters(), tuple(down), tuple(voters_down), tuple(retired)
         )

@@ -454,7 +454,8 @@ OPEN_ENDPOINTS = {
         for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
     ),
     "the client reports about itself": """
-        microos.auth.report microos.history.store microos.metrics.final microos.traces.keep microos.events.report
+        microos.auth.report microos.history.store microos.metrics.final microos.traces.keep
+        microos.events.report
     """,
     "it shares its handler with microos.kv.relay": "microos.kv.forward",
     "every node needs it": """

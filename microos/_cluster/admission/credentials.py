@@ -33,7 +33,6 @@ from microos._net.handshake import (
 )
 from microos._net.tls_stream import TlsSessionFactory
 from microos._net.wire import FLAG_ADMISSION, pack_preface
-from microos._security.join_token import parse_token
 from microos._security.keyring import Keyring, key_id, parse_keys
 from microos._storage.disk import Disk
 from microos._storage.files import read_small, write_small
@@ -150,6 +149,8 @@ async def obtain_credentials(
         secrets = parse_keys(settings.secret) if settings.secret else (runtime.entropy(32),)
         cluster = AdmissionResponse(secrets, 1, runtime.entropy(32), 0, (me,))
     else:
+        from microos._security.join_token import parse_token  # Most clusters use a secret.
+
         token = parse_token(settings.join_token)
         runtime.observe("node", AdmissionRequested(token.address))
         cluster = await request_admission(
