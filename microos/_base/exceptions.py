@@ -3,6 +3,7 @@
 The exception classes themselves are defined in `microos.errors`.
 """
 
+import re
 import sys
 from pathlib import PurePath
 from typing import TypeVar
@@ -72,6 +73,11 @@ def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> 
             error.add_note(f"in addition, the node did not shut down cleanly: {failure}")
     else:
         raise failure from error
+
+
+def redact_pydantic_input(text: str) -> str:
+    """Remove the inputs that pydantic quotes in the message of a `ValidationError`."""
+    return re.sub(r"input_value=.*, input_type=", "input_type=", text)
 
 
 def unwrap_group(error: BaseException) -> BaseException:

@@ -606,7 +606,10 @@ SPAN_TEXT_MAX = 1000
 """A span's error messages, events and fields are truncated to this many characters."""
 
 TRACE_HEADERS_MAX = 4 * KIB
-"""Third-party trace headers aren't propagated if their combined size exceeds this."""
+"""The maximum combined size of the `tracestate` and `baggage` headers that a call propagates."""
+
+EVENT_TRACE_CONTEXT_MAX = 1 * KIB
+"""The maximum size of the trace context of an event or a message, including those headers."""
 
 TRACE_SPANS_MAX = 2000
 """The maximum number of spans stored per trace. The least important spans are dropped first."""
@@ -617,8 +620,17 @@ TRACES_WAITING = 1000
 TRACE_RESULTS_MAX = 200
 """The maximum number of traces that a search returns."""
 
+TRACE_CANDIDATES_MAX = 1000
+"""The maximum number of traces for which a search combines the spans of several nodes."""
+
+TRACE_TERMS_LENGTH = 64 * KIB
+"""The number of characters of a trace's distinct names, errors and fields that are searchable."""
+
+TRACE_INDEX_BYTES = 16 * MIB
+"""The maximum encoded size of a node's search index."""
+
 TRACE_INDEX_BACKFILL = 1000
-"""The number of trace summaries that a new node fetches from each of its peers."""
+"""The number of search index entries that a new node fetches from each of its peers."""
 
 TRACE_INDEX_SIZE = 5000
 """The maximum number of stored traces in a node's search index."""

@@ -13,6 +13,7 @@ from microos._cluster.kernel import Kernel
 from microos._portal.proxy import adapt_middleware
 from microos._telemetry.durations import SpanDurations
 from microos.discovery._discovery import Discovery
+from microos.errors import RejectedError
 from microos.event._record import Event
 from microos.router._middleware import filter_middleware
 from microos.rpc.messages import HandlerResponse
@@ -82,12 +83,16 @@ class ServiceHost:
         handlers = self._serve_endpoints(
             services, application=runner, clock=calls.scheduler, middleware=middleware, **options
         )
-        traced = {name: self._traced(name, handler) for name, handler in handlers.items()}
         for service in services:
             for endpoint in service._endpoints.values():
-                if endpoint.name in traced and not endpoint.is_subscriber:
-                    self._register(calls, service, endpoint, traced[endpoint.name])
-        return traced
+                if (name := endpoint.name) not in handlers:
+                    continue
+                if endpoint.is_subscriber:
+                    handlers[name] = self._traced_subscriber(name, handlers[name])
+                else:
+                    handlers[name] = self._traced(name, handlers[name])
+                    self._register(calls, service, endpoint, handlers[name])
+        return handlers
 
     def _register(
         self, calls: CallDriver, service: Service, endpoint: Endpoint, handler: Handler
@@ -121,6 +126,32 @@ class ServiceHost:
         async def run(call: IncomingCall) -> bytes | HandlerResponse:
             with recorder.handler(name, call.span, call.metadata, durations):
                 return await handler(call)
+
+        return run
+
+    def _traced_subscriber(self, name: str, handler: Handler) -> Handler:
+        """Like `_traced`, but also record the failures that a caller would otherwise report."""
+        recorder, durations = self._kernel.telemetry.recorder, self._durations
+        clock = self._kernel.runtime.clock
+
+        async def run(call: IncomingCall) -> bytes | HandlerResponse:
+            with recorder.handler(name, call.span, call.metadata, durations) as span:
+                if call.span_fields is not None:
+                    span._fields = call.span_fields
+                try:
+                    return await handler(call)
+                except RejectedError as error:
+                    span.keep()
+                    if error._origin == "request":  # The payload doesn't match the handler's type.
+                        span._set_error(error)
+                        span._fail(span.error)
+                    raise
+                except BaseException as error:
+                    if not isinstance(error, Exception) and clock.now() >= call.deadline:
+                        span._set_error(
+                            TimeoutError(f"{name} timed out").with_traceback(error.__traceback__)
+                        )
+                    raise
 
         return run
 

@@ -22,7 +22,7 @@ from microos._base.limits import SERIES_MAX
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import OVERFLOW, Histogram, HistogramSeries
 from microos._telemetry.metric_registry import MetricFamily, Registry
-from microos._telemetry.span_recorder import CANCELLED
+from microos._telemetry.span import CANCELLED
 from microos.errors import RejectedError
 
 OK, REJECTED, FAILED = "ok", "rejected", "failed"

@@ -1,10 +1,21 @@
-"""Finished spans, in the form in which nodes exchange and store them."""
+"""Finished spans and their summaries, in the form in which nodes exchange and store them."""
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import msgspec
+
+CANCELLED = "cancelled"
+"""The `error` of a span that was cancelled."""
+
+EVENT_ID = "event_id"
+"""The field that identifies the event which a span published or handled."""
+
+HANDLER_RAISED = " the handler raised "
+"""What precedes the original exception in the error of a failed handler."""
+
+TraceId = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+
+SpanStatus = Literal["ok", "failed", "retried", "rejected", "cancelled"]
 
 
 class SpanEvent(msgspec.Struct, frozen=True, array_like=True):
@@ -68,3 +79,96 @@ class Span(msgspec.Struct, frozen=True, omit_defaults=True):
     """The span's attributes, such as the keyword arguments of `microos.span`."""
     events: list[SpanEvent] = []
     """The events that were added to the span, oldest first."""
+    traceback: str = ""
+    """The traceback of a failed span, including chained exceptions, or an empty string.
+
+    Outer frames are omitted to keep it within 8,192 characters. A failed call has no traceback,
+    because that is on the handler's span.
+    """
+    rejected: bool = False
+    """Whether `error` is a rejection, such as a `RejectedError`, rather than a failure."""
+
+    @property
+    def failed(self) -> bool:
+        """Whether the span ended with an error other than a rejection or a cancellation."""
+        return self.error not in ("", CANCELLED) and not self.rejected
+
+    @property
+    def is_event_handler(self) -> bool:
+        """Whether the span is one delivery of a durable event to a handler."""
+        return self.kind == "handler" and EVENT_ID in self.fields
+
+    def _exception_attributes(self) -> dict[str, str]:
+        """Describe the traceback according to OpenTelemetry's semantic conventions."""
+        _, is_wrapped, original = self.error.partition(HANDLER_RAISED)
+        error = original if is_wrapped and self.kind == "handler" else self.error
+        kind, _, message = error.partition(": ")
+        return {
+            "exception.type": kind,
+            "exception.message": message,
+            "exception.stacktrace": self.traceback,
+        }
+
+
+class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A trace search result, which describes a trace without including its spans.
+
+    Example:
+        >>> await node.wait_ready()
+        >>> with microos.span("invoice"):
+        ...     pass
+        >>> summary = (await node.trace.search(text="invoice")).traces[0]
+        >>> summary.name, summary.error, len(summary.id)
+        ('invoice', '', 32)
+    """
+
+    id: str
+    """The trace ID, to pass to `node.trace.read`."""
+    name: str
+    """The name of the root span."""
+    service: str
+    """The service of the root span."""
+    node: str
+    """The name of the node that recorded the root span."""
+    time: float
+    """When the root span started or, if later, the trace's last event handler, as Unix time."""
+    duration: float
+    """The duration of the root span, in seconds."""
+    status: SpanStatus
+    """`failed` if any span failed, not counting the attempts of calls that eventually succeeded.
+    Otherwise, the outcome of the root span: `ok`, `rejected` or `cancelled`.
+    """
+    error: str = ""
+    """The error of the root span or of the span that failed the trace, or an empty string."""
+    services: tuple[str, ...] = ()
+    """The services involved in the trace."""
+    spans: int = 0
+    """The number of spans, or 0 if the trace isn't stored."""
+
+
+class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
+    """The filters of `Traces.search`, as sent to each node."""
+
+    service: str
+    node: str
+    text: str
+    failed: bool
+    slower: float
+    since: float
+    until: float
+
+
+class TraceDigest(msgspec.Struct, frozen=True, array_like=True):
+    """What a search needs to know about some or all spans of a trace (`trace/_search.py`)."""
+
+    id: TraceId
+    outline: list[Span]
+    """The root span, the spans with errors, the last event handler, and their ancestors."""
+    services: tuple[str, ...]
+    durations: dict[str, float]
+    """The duration of the longest span that each node recorded or was called in, by node name."""
+    terms: str
+    """The lowercase names, errors and fields of the spans."""
+    span_ids: str
+    stored: int
+    """The number of spans if they are those of a stored trace, or else 0."""

@@ -14,7 +14,9 @@ block's context.
 
 A node buffers its most recent spans in memory and doesn't export them by default. A trace is
 retained if it contains a failed or slow span, if it is selected by sampling, or if the application
-calls `OpenSpan.keep`. `trace/_traces.py` stores the retained traces.
+calls `OpenSpan.keep`. `trace/_traces.py` stores the retained traces. Retention is rate-limited, but
+a kind of error that hasn't been retained recently may overdraw the limit, so that a noisy error
+can't crowd out a rare one.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
 from itertools import count
+from math import inf
 from random import Random as SystemRandom
 from struct import Struct
 from typing import Any, Protocol, Self
@@ -32,19 +35,22 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import unwrap_group
+from microos._base.exceptions import redact_pydantic_input, unwrap_group
 from microos._base.types import RandomSource
 from microos._telemetry.log_record import safe_str
-from microos._telemetry.span import Span, SpanEvent
+from microos._telemetry.span import CANCELLED, Span, SpanEvent
 from microos._telemetry.trace_context import (
     EMPTY,
+    RANDOM,
     SAMPLED,
     RemoteParent,
     extract_parent,
     format_traceparent,
+    pack_headers,
     propagated_headers,
+    unpack_headers,
 )
-from microos.errors import RejectedError
+from microos.errors import RejectedError, RemoteError
 from microos.settings import TraceSettings
 
 PRIMITIVE_TYPES = {int, float, bool, type(None)}
@@ -52,9 +58,6 @@ PRIMITIVE_TYPES = {int, float, bool, type(None)}
 
 SAMPLE_RANGE = 1 << 56
 """The sampling decision is based on the last seven bytes of the trace ID."""
-
-CANCELLED = "cancelled"
-"""The `error` of a span that was cancelled."""
 
 INTERNAL = "own"
 """The span kind for a node's internal work, which isn't part of any request."""
@@ -68,8 +71,23 @@ NON_REQUEST_KINDS = {INTERNAL, "commit"}
 SERVER = "server"
 """The span kind for incoming HTTP requests (`trace/_web.py`)."""
 
+SERVER_ERROR = 500
+"""HTTP responses with this status code or a higher one are failures."""
+
 BURST = 10
 """The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
+
+OVERDRAFT = 30
+"""The number of tokens that traces of an unfamiliar kind may borrow from that bucket."""
+
+FAMILIAR_FOR = 60.0
+"""Seconds for which a kind of trace counts as familiar after one has been retained."""
+
+BUFFERED_HEADERS_MAX = 600
+"""Longer propagated headers are released when a request ends, to bound the buffer's memory."""
+
+WITHOUT_TRACEBACK = {"call", "publish", "store", "config", "lock", *NON_REQUEST_KINDS}
+"""Span kinds that end before their exception reaches application code."""
 
 BLOCK_SIZE = 50
 """Spans are buffered and evicted in blocks of this size, each indexed by trace ID."""
@@ -78,7 +96,7 @@ IDS_PER_SPAN = 256
 """The number of IDs reserved per span: one for itself, and the rest for a call's attempts."""
 
 _caller = Struct(">16sQB")
-"""The trace context that a call carries: trace ID, parent span ID and sampled flag."""
+"""The trace context that a call carries: trace ID, parent span ID and trace flags."""
 
 
 class LocalTrace(msgspec.Struct, eq=False, gc=False):
@@ -93,8 +111,12 @@ class LocalTrace(msgspec.Struct, eq=False, gc=False):
     """The `tracestate` and `baggage` headers to propagate (`trace_context.py`)."""
     clock_offset: float
     """The wall clock's offset from `SpanRecorder.now` when the trace started, in seconds."""
+    random_flag: int = 0
+    """See `RemoteParent.random_flag`."""
     is_retained: bool = False
     """Whether a span has failed or the application asked to retain the trace."""
+    is_internal: bool = False
+    """Whether the root span is of a kind in `NON_REQUEST_KINDS`."""
 
 
 class CallAttempt(msgspec.Struct, frozen=True, gc=False):
@@ -105,6 +127,7 @@ class CallAttempt(msgspec.Struct, frozen=True, gc=False):
     started: float
     duration: float
     error: str
+    is_rejected: bool = False
 
 
 class DurationSink(Protocol):
@@ -147,6 +170,10 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     """Every attempt of the call. Only set if the first attempt failed or was hedged."""
     _token: Token[OpenSpan | None] | None = None
     _other_token: Any = None
+    _is_failure: bool = False
+    """Whether `error` is a failure, as opposed to a rejection or a cancellation."""
+    _traceback: tuple[str, ...] = ()
+    """The result of `capture_traceback`."""
 
     def __repr__(self) -> str:
         return f"<OpenSpan {self.name}>"
@@ -177,9 +204,18 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     def _encode_context(self, attempt: int) -> bytes:
         """Return the encoded trace context for a request to another node."""
         trace = self._trace
-        return _caller.pack(trace.id, self._id + attempt, trace.is_sampled)
+        return _caller.pack(trace.id, self._id + attempt, trace.is_sampled | trace.random_flag)
 
-    def _record_attempt(self, number: int, node: str, took: float, error: str) -> None:
+    def _encode_event_context(self) -> bytes:
+        """Like `_encode_context`, but append the headers that a call would send as metadata."""
+        packed, headers = self._encode_context(0), self._trace.propagated
+        if headers:
+            packed += pack_headers(headers, limits.EVENT_TRACE_CONTEXT_MAX - len(packed))
+        return packed
+
+    def _record_attempt(
+        self, number: int, node: str, took: float, error: BaseException | str
+    ) -> None:
         """Record a finished call attempt.
 
         If a call succeeds on its first attempt, setting `_node` is sufficient.
@@ -188,10 +224,15 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             number: The attempt number, starting at 1.
             node: The name of the node that was called.
             took: The duration in seconds.
-            error: The result of `_describe`, or an empty string on success.
+            error: The exception, `CANCELLED`, or an empty string on success.
         """
+        if any(attempt.id == self._id + number for attempt in self._attempts):
+            return  # It failed while a hedge was in flight.
         started = max(self._started, self._trace.recorder.now() - took)
-        self._attempts += (CallAttempt(self._id + number, node, started, took, error),)
+        text, is_failure = (error, False) if isinstance(error, str) else _describe(error)
+        self._trace.is_retained |= is_failure
+        is_rejected = _is_rejection(text, is_failure=is_failure)
+        self._attempts += (CallAttempt(self._id + number, node, started, took, text, is_rejected),)
 
     def _end(self, error: BaseException | None = None) -> None:
         """End the span. Don't call this directly if the span is used as a context manager."""
@@ -199,27 +240,44 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         recorder = trace.recorder
         took = self.duration = recorder.now() - self._started
         if error is not None:
-            self.error = self._describe(error)
+            self._set_error(error)
         recorder.new.append(self)
         if len(recorder.new) >= BLOCK_SIZE:
             recorder.complete_block()
         if self._parent == trace.parent:
-            # Release the headers, since the span may remain in the buffer for a long time.
-            trace.propagated = EMPTY
+            # Tasks that outlive the request still need the headers, so only release long ones.
+            if trace.propagated and sum(map(len, trace.propagated.values())) > BUFFERED_HEADERS_MAX:
+                trace.propagated = propagated_headers(trace.propagated, BUFFERED_HEADERS_MAX)
             is_notable = trace.is_retained or took >= recorder.slow
-            if (is_notable or trace.is_sampled) and self._kind not in NON_REQUEST_KINDS:
-                recorder.keep(trace.id, is_sample=not is_notable)
+            if is_notable or trace.is_sampled:
+                recorder.keep(self, is_sample=not is_notable)
+        elif self._is_failure:  # The root span may have ended already, or may run for days.
+            recorder.keep(self)
         if self._durations is not None:
             self._durations.add(self.name, error, took)
 
-    def _describe(self, error: BaseException) -> str:
-        """Describe `error`, and retain the trace unless it is a cancellation or a rejection."""
-        error = unwrap_group(error)
-        if not isinstance(error, Exception):
-            return CANCELLED  # This includes KeyboardInterrupt and SystemExit.
-        if not isinstance(error, RejectedError):  # Rejections are client errors.
-            self._trace.is_retained = True
-        return f"{type(error).__name__}: {safe_str(error)}"[: limits.SPAN_TEXT_MAX]
+    def _set_error(self, error: BaseException) -> None:
+        """Record the span's exception. If it is a failure, retain the trace and the traceback."""
+        text, is_failure = _describe(error)
+        if self._is_failure and not is_failure:
+            return
+        self.error = text
+        if not is_failure:
+            return
+        self._fail(text)
+        if self._kind in WITHOUT_TRACEBACK:
+            return
+        if self._kind == "handler" and isinstance(error, RemoteError):
+            error = error.__context__ or error  # This is what the handler itself raised.
+        with suppress(RecursionError):  # The span may end just below the recursion limit.
+            from microos._telemetry.tracebacks import capture_traceback
+
+            self._traceback = capture_traceback(error)
+
+    def _fail(self, error: str) -> None:
+        """Mark the span as failed, which retains its trace."""
+        self.error = error
+        self._is_failure = self._trace.is_retained = True
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
@@ -246,6 +304,29 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
             yield
         finally:
             _current.reset(token)
+
+
+def _describe(error: BaseException) -> tuple[str, bool]:
+    """Return the `error` of a span that ends with this exception, and whether it is a failure."""
+    error = unwrap_group(error)
+    if not isinstance(error, Exception):
+        return CANCELLED, False  # This includes KeyboardInterrupt and SystemExit.
+    text = redact_pydantic_input(f"{type(error).__name__}: {safe_str(error)}")
+    return text[: limits.SPAN_TEXT_MAX], not _is_client_error(error)
+
+
+def _is_client_error(error: BaseException) -> bool:
+    """Return whether an exception rejects a request, as an `HTTPException` with a 4xx does."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_client_error, error.exceptions))
+    if type(error).__module__.startswith(("fastapi.", "starlette.", "werkzeug.")):
+        status = getattr(error, "status_code", None) or getattr(error, "code", None)
+        return isinstance(status, int) and status < SERVER_ERROR
+    return isinstance(error, RejectedError)
+
+
+def _is_rejection(error: str, *, is_failure: bool) -> bool:
+    return not is_failure and error not in ("", CANCELLED)
 
 
 class SpanRecorder:
@@ -279,13 +360,15 @@ class SpanRecorder:
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)
         """The completed blocks, oldest first."""
-        self.retained: dict[str, list[Span]] = {}
+        self.retained: dict[str, list[OpenSpan]] = {}
         """The spans of retained traces, by trace ID, until `trace/_traces.py` picks them up."""
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
         self._rate = settings.rate
         self._allowed = float(BURST if settings.rate else 0)
         self._counted_at = now()
+        self._retained_at: dict[tuple[str, ...], float] = {}
+        """When a trace of each kind was last retained."""
 
     def synchronize(self) -> None:
         """Recompute the wall clock offset. Call this every second to track clock adjustments."""
@@ -304,6 +387,7 @@ class SpanRecorder:
         other = None if external_tracer is None else external_tracer.parent()
         if outer is None:
             trace = self._trace(other)
+            trace.is_internal = kind in NON_REQUEST_KINDS
             return OpenSpan(trace, trace.parent, kind, name, fields, durations, id, now)
         parent = outer._id
         if other is not None and other.trace == outer._trace.id:
@@ -330,8 +414,15 @@ class SpanRecorder:
             is_sampled = number % SAMPLE_RANGE < self._sampled_below
             id = number.to_bytes(16, "big")
             return LocalTrace(self, id, 0, is_sampled, EMPTY, self.clock_offset)
-        id, is_sampled = parent.trace, parent.is_sampled
-        return LocalTrace(self, id, parent.span, is_sampled, parent.propagated, self.clock_offset)
+        return LocalTrace(
+            self,
+            parent.trace,
+            parent.span,
+            parent.is_sampled,
+            parent.propagated,
+            self.clock_offset,
+            parent.random_flag,
+        )
 
     def handler(
         self, name: str, caller: bytes, metadata: Mapping[str, str], durations: DurationSink
@@ -339,15 +430,20 @@ class SpanRecorder:
         """Start the span for an RPC handler.
 
         Args:
-            caller: The caller's trace context, from `OpenSpan._encode_context`.
+            caller: The caller's trace context, from `OpenSpan._encode_context` or
+                `_encode_event_context`.
             metadata: The call's metadata, which may contain headers to propagate.
         """
+        others = propagated_headers(metadata) if metadata else EMPTY
         if len(caller) != _caller.size:
-            return self.received("handler", name, None, durations=durations)
+            if len(caller) < _caller.size:
+                return self.received("handler", name, None, durations=durations)
+            caller, others = caller[: _caller.size], unpack_headers(caller[_caller.size :])
         id, parent, flags = _caller.unpack(caller)
         now = self.now()
-        others = propagated_headers(metadata) if metadata else EMPTY
-        trace = LocalTrace(self, id, parent, bool(flags & SAMPLED), others, self.clock_offset)
+        trace = LocalTrace(
+            self, id, parent, bool(flags & SAMPLED), others, self.clock_offset, flags & RANDOM
+        )
         number = next(self._ids)
         return OpenSpan(trace, parent, "handler", name, EMPTY, durations, number, now)
 
@@ -364,49 +460,69 @@ class SpanRecorder:
     def _all_blocks(self) -> list[Block]:
         return [*self._blocks, _block(self.new)]
 
-    def keep(self, trace: bytes, *, is_sample: bool = False) -> None:
-        """Queue a trace for storage, subject to the rate limit.
+    def keep(self, span: OpenSpan, *, is_sample: bool = False) -> None:
+        """Queue the trace of a span that has just ended for storage, subject to the rate limit.
 
         Args:
             is_sample: Whether sampling is the only reason to retain the trace. If so, the trace is
                 dropped unless the token bucket is more than half full, which reserves capacity for
                 failed and slow traces.
         """
-        now, id = self.now(), trace.hex()
-        self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
-        self._counted_at = now
-        needed = 1.0 + (BURST / 2 if is_sample else 0.0)
-        if (
-            id in self.retained
-            or self._allowed < needed
-            or len(self.retained) >= limits.TRACES_WAITING
-        ):
-            self.dropped += id not in self.retained
+        if span._trace.is_internal:
             return
-        self._allowed -= 1.0
-        # Copy the spans now, because a busy node may evict them soon.
-        self.retained[id] = self.read([id])
+        now, id = self.now(), span._trace.id.hex()
+        # The name of an HTTP request's span may contain IDs, and so may the message of an error.
+        name = "" if span._kind == SERVER else span.name
+        kind = (name, span.error.partition(":")[0], *span._traceback[1::3])
+        if (queued := self.retained.get(id)) is not None:
+            if len(queued) < limits.TRACE_SPANS_MAX:
+                queued.append(span)
+        else:
+            self._allowed = min(BURST, self._allowed + (now - self._counted_at) * self._rate)
+            self._counted_at = now
+            needed = 1.0
+            if is_sample:
+                needed += BURST / 2
+            elif self._rate and now - self._retained_at.get(kind, -inf) > FAMILIAR_FOR:
+                # Only failures may use up the overdraft.
+                needed -= OVERDRAFT if span._is_failure else OVERDRAFT / 3
+            if self._allowed < needed or len(self.retained) >= limits.TRACES_WAITING:
+                self.dropped += span._parent == span._trace.parent
+                return
+            self._allowed -= 1.0
+            # Hold on to the spans, because a busy node may evict them soon.
+            self.retained[id] = self._find([id])[-limits.TRACE_SPANS_MAX :]
+        if not is_sample:
+            if len(self._retained_at) >= limits.TRACES_WAITING:
+                self._retained_at = {}
+            self._retained_at[kind] = now
 
-    def read(self, traces: Collection[str]) -> list[Span]:
+    def take_retained(self, trace: str) -> list[Span]:
+        """Remove a trace from `retained` and return its spans, including any that ended since."""
+        spans = {span._id: span for span in (*self.retained.pop(trace), *self._find([trace]))}
+        return self._convert(list(spans.values()), limits.TRACE_SPANS_MAX)
+
+    def read(self, traces: Collection[str], limit: int = limits.TRACE_SPANS_MAX) -> list[Span]:
         """Return the spans that belong to `traces`.
 
-        If there are more than `TRACE_SPANS_MAX`, failed spans and root spans take priority.
+        If there are more than `limit`, failed spans and root spans take priority.
         """
-        ids = {bytes.fromhex(trace): None for trace in traces}
-        found = [
+        return self._convert(self._find(traces), limit)
+
+    def _find(self, traces: Collection[str]) -> list[OpenSpan]:
+        ids = {bytes.fromhex(trace) for trace in traces}
+        return [
             span
             for known, spans in self._all_blocks()
             if not known.isdisjoint(ids)
             for span in spans
             if span._trace.id in ids
         ]
-        if len(found) > limits.TRACE_SPANS_MAX:
-            found.sort(key=lambda span: (not span.error, span._parent != span._trace.parent))
-        return [
-            ended
-            for span in found[: limits.TRACE_SPANS_MAX]
-            for ended in self._finished_spans(span)
-        ]
+
+    def _convert(self, spans: list[OpenSpan], limit: int) -> list[Span]:
+        if len(spans) > limit:
+            spans.sort(key=lambda span: (not span.error, span._parent != span._trace.parent))
+        return [ended for span in spans[:limit] for ended in self._finished_spans(span)]
 
     def close(self) -> None:
         """Discard all spans once the node has stopped.
@@ -417,6 +533,7 @@ class SpanRecorder:
         """
         self.new = []
         self._blocks.clear()
+        self.retained.clear()
 
     def forget(self, trace: str) -> None:
         """Delete the spans of a trace."""
@@ -428,23 +545,6 @@ class SpanRecorder:
     def trace_ids(self) -> set[str]:
         """Return the IDs of the traces that have spans in memory."""
         return {id.hex() for ids, _ in self._all_blocks() for id in ids}
-
-    def root_spans(self, accept: Callable[[OpenSpan], bool], limit: int) -> list[Span]:
-        """Return the most recent root spans of requests, newest first.
-
-        An HTTP request's span counts as a root even if it has a remote parent, because the client
-        may record its part of the trace elsewhere.
-        """
-        found: list[Span] = []
-        for span in reversed(self.spans):
-            is_first = not span._parent or (
-                span._kind == SERVER and span._parent == span._trace.parent
-            )
-            if is_first and span._kind not in NON_REQUEST_KINDS and accept(span):
-                found.append(next(self._finished_spans(span)))
-                if len(found) == limit:
-                    break
-        return found
 
     def last_child_of(self, outer: OpenSpan) -> OpenSpan | None:
         """Return the direct child of `outer` that finished most recently."""
@@ -491,12 +591,21 @@ class SpanRecorder:
             span.error,
             fields=dict(span._fields),
             events=list(span._events),
+            traceback="".join(span._traceback),
+            rejected=_is_rejection(span.error, is_failure=span._is_failure),
         )
         only = CallAttempt(span._id + 1, span._node, span._started, span.duration, "")
         for each in (*([only] if span._node else []), *span._attempts):
             fields = {"node": each.node}
             yield span_of(
-                each.id, span._id, "attempt", each.started, each.duration, each.error, fields=fields
+                each.id,
+                span._id,
+                "attempt",
+                each.started,
+                each.duration,
+                each.error,
+                fields=fields,
+                rejected=each.is_rejected,
             )
 
 
@@ -561,7 +670,10 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
     else:
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
-        lowered = {key.lower(): value for key, value in parent.items()}
+        lowered: dict[str, str] = {}
+        for key, value in parent.items():  # A framework's mapping may repeat a header.
+            earlier = lowered.get(key.lower())
+            lowered[key.lower()] = value if earlier is None else f"{earlier},{value}"
         return recorder.received("span", name, extract_parent(lowered), found)
     return recorder.span("span", name, found)
 
@@ -576,6 +688,7 @@ def internal_work() -> Iterator[None]:
     outer = _current.get()
     if outer is not None:  # The tracing middleware has already started a request span.
         outer._kind = INTERNAL
+        outer._trace.is_internal = True
         yield
         return
     recorder = recorders[0] if recorders else _without_node
@@ -608,7 +721,7 @@ def headers() -> dict[str, str]:
     if current is None:
         return {}
     trace = current._trace
-    text = format_traceparent(trace.id, current._id, is_sampled=trace.is_sampled)
+    text = format_traceparent(trace.id, current._id, trace.is_sampled | trace.random_flag)
     return {"traceparent": text, **trace.propagated}
 
 

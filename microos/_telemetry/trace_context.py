@@ -2,9 +2,10 @@
 
     traceparent: 00-<trace ID, 32 hex digits>-<parent span ID, 16 hex digits>-<flags>
 
-`tracestate` and `baggage` belong to other systems and are propagated unchanged. If there is no
-`traceparent` header, Zipkin's B3 headers are used instead. Invalid headers are ignored, in which
-case the request starts a new trace.
+`tracestate` and `baggage` belong to other systems, and are propagated unchanged if they fit. So are
+the sampled and random flags, whereas unknown flags must be cleared. If there is no `traceparent`
+header, Zipkin's B3 headers are used instead. Invalid headers are ignored, in which case the request
+starts a new trace.
 
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 """
@@ -21,13 +22,19 @@ from microos._base import limits
 SAMPLED = 1
 """The trace flag that indicates that the caller sampled this trace."""
 
+RANDOM = 2
+"""The trace flag that indicates that the last seven bytes of the trace ID are random."""
+
 STATE_ENTRIES_MAX = 32
+
+STATE_ENTRY_LONG = 128
+"""Longer entries are the first to be dropped from a `tracestate` header that doesn't fit."""
 
 # Most applications never parse trace headers, so let `re` compile and cache these patterns on first
 # use.
 PARENT = r"(?s)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 ENTRY = (
-    r"([a-z0-9][a-z0-9_\-*/]{0,255}|[a-z0-9][a-z0-9_\-*/]{0,240}@[a-z][a-z0-9_\-*/]{0,13})"
+    r"[a-z0-9][a-z0-9_\-*/@]{0,255}"
     r"=[\x20-\x2b\x2d-\x3c\x3e-\x7e]{0,255}[\x21-\x2b\x2d-\x3c\x3e-\x7e]"
 )
 B3_IDS = r"([0-9a-f]{16}|[0-9a-f]{32})-([0-9a-f]{16})"
@@ -44,6 +51,8 @@ class RemoteParent(msgspec.Struct, frozen=True):
     is_sampled: bool
     propagated: Mapping[str, str] = EMPTY
     """Headers to propagate downstream."""
+    random_flag: int = 0
+    """Either `RANDOM` or 0."""
 
 
 def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
@@ -55,38 +64,52 @@ def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     text = headers.get("traceparent")
     if text is None:
         return _b3_parent(headers)
-    found = re.fullmatch(PARENT, text.strip())
+    found = re.fullmatch(PARENT, text.strip(" \t"))
     if found is None:
         return None
     version, trace, span, flags, rest = found.groups()
     if version == "ff" or (version == "00" and rest) or not int(trace, 16) or not int(span, 16):
         return None
-    is_sampled = bool(int(flags, 16) & SAMPLED)
+    bits, propagated = int(flags, 16), propagated_headers(headers)
     return RemoteParent(
-        bytes.fromhex(trace), int(span, 16), is_sampled, propagated_headers(headers)
+        bytes.fromhex(trace), int(span, 16), bool(bits & SAMPLED), propagated, bits & RANDOM
     )
 
 
-def propagated_headers(headers: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the `tracestate` and `baggage` headers to propagate downstream."""
-    found = {
-        "tracestate": _valid_state(headers.get("tracestate", "")),
-        "baggage": headers.get("baggage", ""),
-    }
-    size = sum(len(text.encode("utf-8", "replace")) for text in found.values())
-    if size > limits.TRACE_HEADERS_MAX:
-        return EMPTY
-    return {name: text for name, text in found.items() if text.isprintable() and text}
+def propagated_headers(
+    headers: Mapping[str, str], room: int = limits.TRACE_HEADERS_MAX
+) -> Mapping[str, str]:
+    """Return the valid `tracestate` and `baggage` headers, in at most `room` bytes."""
+    state, baggage = headers.get("tracestate", ""), headers.get("baggage", "")
+    found = {}
+    if state and (state := _valid_state(state, room)):
+        found["tracestate"] = state
+    if baggage and baggage.isprintable() and len(state) + len(baggage.encode()) <= room:
+        found["baggage"] = baggage
+    return found or EMPTY
 
 
-def _valid_state(text: str) -> str:
-    """Normalize a `tracestate` header, or return an empty string if any entry is invalid."""
+def _valid_state(text: str, room: int) -> str:
+    """Normalize and truncate a `tracestate` header. It is dropped if any entry is invalid."""
     entries = [entry for part in text.split(",") if (entry := part.strip(" \t"))]
-    names = {entry.partition("=")[0] for entry in entries}
-    is_valid = len(names) == len(entries) <= STATE_ENTRIES_MAX
-    if not is_valid or not all(re.fullmatch(ENTRY, entry) for entry in entries):
+    if len(entries) > STATE_ENTRIES_MAX or not all(re.fullmatch(ENTRY, each) for each in entries):
         return ""
-    return ",".join(entries)
+    while len(text := ",".join(entries)) > room:
+        long = [index for index, entry in enumerate(entries) if len(entry) > STATE_ENTRY_LONG]
+        del entries[long[-1] if long else -1]
+    return text
+
+
+def pack_headers(headers: Mapping[str, str], room: int) -> bytes:
+    """Encode `tracestate` and `baggage` in at most `room` bytes, for an event or a message."""
+    fitted = propagated_headers(headers, room - 1)
+    return f"{fitted.get('tracestate', '')}\n{fitted.get('baggage', '')}".encode()
+
+
+def unpack_headers(packed: bytes) -> Mapping[str, str]:
+    """Decode and validate the result of `pack_headers`."""
+    state, _, baggage = packed.decode(errors="replace").partition("\n")
+    return propagated_headers({"tracestate": state, "baggage": baggage})
 
 
 def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
@@ -101,6 +124,6 @@ def _b3_parent(headers: Mapping[str, str]) -> RemoteParent | None:
     )
 
 
-def format_traceparent(trace: bytes, span: int, *, is_sampled: bool) -> str:
+def format_traceparent(trace: bytes, span: int, flags: int) -> str:
     """Format the `traceparent` header for an outgoing request."""
-    return f"00-{trace.hex()}-{span:016x}-{'01' if is_sampled else '00'}"
+    return f"00-{trace.hex()}-{span:016x}-{flags & (SAMPLED | RANDOM):02x}"

@@ -55,11 +55,6 @@ def _normalize(text: str) -> str:
     return re.sub(r"[\W_]+", "", text).casefold()
 
 
-def redact_pydantic_input(text: str) -> str:
-    """Remove the inputs that pydantic quotes in the message of a `ValidationError`."""
-    return re.sub(r"input_value=.*, input_type=", "input_type=", text)
-
-
 def redact_error(error: Exception, plain: Any = None) -> InvalidValueError:
     """Convert a msgspec error or a validator's exception to an error with the value redacted."""
     if isinstance(error, AssertionError) and str(error):

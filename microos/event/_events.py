@@ -26,6 +26,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import actor
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.metric_registry import MetricFamily, Sample
+from microos._telemetry.span import EVENT_ID
 from microos._values import UNTYPED, Codec, codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
@@ -73,6 +74,9 @@ RETRY_DELAY = 1.0
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
+
+TRACED_IDS_MAX = 25
+"""The number of event IDs that the span of a batch lists."""
 
 
 class Events(Handle):
@@ -174,7 +178,7 @@ class Events(Handle):
         with self._kernel.telemetry.recorder.span(
             "publish", topic, durations=self._durations
         ) as span:
-            packed = span._encode_context(0)
+            packed = span._encode_event_context()
             # Dead letters are also timestamped with the current time, so that they appear in
             # queries for recent events.
             now = int(self._clock.wall() * 1e6)
@@ -203,6 +207,8 @@ class Events(Handle):
                     positions.append(position)
                     if i not in repeated and not original_id(record):
                         self._messages.forward_event(record.topic, _message_payload(record), packed)
+            ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
+            span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
         return positions
 
     def _record(

@@ -7,6 +7,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS, Decoder, encode, encode_in_order, type_name
 from microos._base.hashing import xxh3
+from microos._telemetry.trace_context import unpack_headers
 from microos._values import Codec
 from microos.errors import RejectedError
 from microos.event._topic import DEAD_LETTER_SUFFIX
@@ -70,6 +71,10 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     """The hexadecimal ID of the publishing span in that trace."""
     attempt: int = 1
     """The number of this delivery attempt within the consumer group, starting at 1."""
+    trace_flags: int = 0
+    """The W3C trace flags of the publishing span."""
+    trace_state: str = ""
+    """The W3C `tracestate` header of the publishing span, or an empty string."""
 
 
 class FailedEvent(msgspec.Struct, frozen=True):
@@ -132,8 +137,8 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     metadata: Annotated[
         dict[_Text, _Text], msgspec.Meta(max_length=limits.EVENT_METADATA_PAIRS)
     ] = {}
-    span: Annotated[bytes, msgspec.Meta(max_length=limits.KIB)] = b""
-    """The publisher's span context (see `rpc/messages.py`)."""
+    span: Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)] = b""
+    """The publisher's span context (see `OpenSpan._encode_event_context`)."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -241,4 +246,6 @@ def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1
         record.span[:16].hex(),
         record.span[16:24].hex(),
         attempt,
+        record.span[24] if record.span[24:] else 0,
+        unpack_headers(record.span[25:]).get("tracestate", "") if record.span[25:] else "",
     )

@@ -43,6 +43,7 @@ from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.metric import Counter
+from microos._telemetry.span import EVENT_ID
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -697,6 +698,12 @@ class GroupConsumer:
                 record.span,
                 is_own=True,
                 on_start=partial(self._queued.remove, stored.position),
+                span_fields={
+                    EVENT_ID: effective_id(record, stored.position),
+                    "topic": record.topic,
+                    "group": self.declared.group,
+                    "attempt": delivery.attempt,
+                },
             )
             self._queued.add(stored.position)
             with self._clock.timeout_at(deadline):

@@ -253,7 +253,7 @@ class MessageBus:
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
-                await self._send_to_all(topic, packed, receivers, span._encode_context(0))
+                await self._send_to_all(topic, packed, receivers, span._encode_event_context())
         else:
             # Don't start a new trace, because a tight publishing loop would evict request spans
             # from the span buffer.
@@ -376,7 +376,7 @@ class MessageBus:
                 self._kernel.runtime.counters["messages.forbidden"] += 1
                 continue
             # A forwarded event has a header, so it can be slightly larger than a message.
-            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + limits.KIB:
+            if len(envelope.value) + len(envelope.span) > limits.MESSAGE_MAX + 2 * limits.KIB:
                 self._kernel.runtime.counters["messages.lost"] += 1
             else:
                 allowed[index] = msgspec.structs.replace(envelope, client_id=call.caller)

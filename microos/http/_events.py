@@ -7,7 +7,7 @@
 | origin | `source`, as `/CLUSTER/ORIGIN` |
 | key | `partitionkey`, falling back to `subject` |
 | time, position | `time`, `sequence` |
-| trace | `traceparent` |
+| trace | `traceparent`, `tracestate` |
 | value, content type | `data` or `data_base64`, `datacontenttype` |
 | metadata | all other attributes; for a received event, they override the ones above |
 
@@ -204,7 +204,9 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
         found |= {"subject": event.key, "partitionkey": event.key}
     if event.span:
         trace, id = bytes.fromhex(event.trace), int(event.span, 16)
-        found["traceparent"] = format_traceparent(trace, id, is_sampled=False)
+        found["traceparent"] = format_traceparent(trace, id, event.trace_flags)
+    if event.trace_state:
+        found["tracestate"] = event.trace_state
     # CloudEvents has stricter rules for attribute names and values than event metadata does, so
     # entries such as dead-letter metadata must be normalized.
     for name, text in event.metadata.items():

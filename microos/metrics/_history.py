@@ -26,7 +26,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._telemetry.durations import FAILED, REJECTED
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.process_metrics import cpu_time, memory, microos_version
-from microos._telemetry.span_recorder import CANCELLED
+from microos._telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember

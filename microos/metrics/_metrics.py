@@ -28,7 +28,7 @@ from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.metric import Histogram
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
-from microos._telemetry.span_recorder import CANCELLED
+from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
 from microos.gossip.members import GossipMember, MemberState
 from microos.metrics._traffic import service_of

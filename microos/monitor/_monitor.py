@@ -29,7 +29,7 @@ from microos._telemetry import process_metrics as process
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED
 from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos._telemetry.span_recorder import CANCELLED
+from microos._telemetry.span import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import is_internal, services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members

@@ -31,6 +31,7 @@ from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, comman
 from microos._security.access import Authorizer, actor
 from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
 from microos._telemetry.log_record import safe_str
+from microos._telemetry.span import CANCELLED
 from microos._telemetry.span_recorder import SpanRecorder
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.router._error_classes import has_application_errors, restore
@@ -348,9 +349,7 @@ class CallDispatcher:
             call._started -= never_started(error)
             with shared_state.lock:
                 to_raise = _record_failure(call, attempt, error, now)
-            span._record_attempt(
-                number, attempt.instance.name, now - attempt.since, span._describe(to_raise)
-            )
+            span._record_attempt(number, attempt.instance.name, now - attempt.since, to_raise)
             if isinstance(to_raise, MicroosError) and has_application_errors(to_raise):
                 restored = await self._executor(partial(restore, to_raise))
                 raise restored from restored.__cause__
@@ -359,7 +358,9 @@ class CallDispatcher:
             raise to_raise from error
         finally:
             attempt.close()
-        if number == 1:
+        if call.instance is not attempt.instance:  # A hedge responded first.
+            span._record_attempt(number, attempt.instance.name, now - attempt.since, CANCELLED)
+        elif number == 1:
             span._node = attempt.instance.name
         else:
             span._record_attempt(number, attempt.instance.name, now - attempt.since, "")

@@ -24,7 +24,7 @@ from microos._base import shared_state
 from microos._base.callbacks import do_nothing
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import Outcome, OutcomeWaiter
-from microos._telemetry.span_recorder import CANCELLED
+from microos._telemetry.span import CANCELLED
 from microos.errors import MicroosError
 from microos.router._middleware import OutgoingCall
 from microos.router._retry import RetryState, never_started
@@ -82,6 +82,7 @@ class HedgedRequest:
         self._calls = calls
         self._scheduler = calls.scheduler
         self._is_request_in_flight = True
+        self._number = request.call.attempt
         self._in_flight: dict[RoutedAttempt, tuple[int, Callable[[], None]]] = {}
         """Maps each hedge in flight to its attempt number and a function that cancels it."""
         self.newest = request.attempt
@@ -132,11 +133,9 @@ class HedgedRequest:
                 hedge.failed(outcome, now)
             else:
                 hedge.record_response(outcome.load, now)
-        span = request.call.span
-        error = span._describe(outcome) if isinstance(outcome, MicroosError) else ""
-        self._close(hedge, number, error)
+        self._close(hedge, number, outcome if isinstance(outcome, MicroosError) else "")
 
-    def _close(self, hedge: RoutedAttempt, number: int, error: str) -> None:
+    def _close(self, hedge: RoutedAttempt, number: int, error: MicroosError | str) -> None:
         hedge.close()
         span = self._request.call.span
         span._record_attempt(
@@ -164,8 +163,11 @@ class HedgedRequest:
         self._is_request_in_flight = False
         if not self._defers_to_others(self._request.attempt, error):
             raise error
+        now, attempt = self._scheduler.now(), self._request.attempt
         with shared_state.lock:
-            self._request.attempt.failed(error, self._scheduler.now())
+            attempt.failed(error, now)
+        span = self._request.call.span
+        span._record_attempt(self._number, attempt.instance.name, now - attempt.since, error)
         self._waiter = self._scheduler.waiter()
         return await self._waiter.wait(do_nothing)
 

@@ -160,7 +160,7 @@ class CallFrame(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     body: BodyChunk
     flags: Count = 0
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)] = b""
-    """The caller's span context: a 16-byte trace ID, an 8-byte span ID, and a sampled flag."""
+    """The caller's span context: a 16-byte trace ID, an 8-byte span ID, and the trace flags."""
     token: Annotated[str, Meta(max_length=limits.TOKEN_BYTES)] = ""
     """The access token of the calling account (`auth/_tokens.py`).
 

@@ -41,7 +41,7 @@ from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.contexts import in_context
-from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._base.exceptions import mark_as_request_error, redact_pydantic_input, unwrap_group
 from microos._base.handle import run_inline
 from microos._base.scheduler import Scheduler
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -50,7 +50,6 @@ from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._security.access import LEEWAY, Authorizer, Identity
 from microos._telemetry.log_record import safe_str
-from microos._values.errors import redact_pydantic_input
 from microos.errors import (
     MicroosError,
     RejectedError,

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos._telemetry.span import Span, SpanEvent
+    from microos._telemetry.span import Span, SpanEvent, TraceSummary
     from microos._telemetry.span_recorder import OpenSpan, headers, span
     from microos.trace._otel import bridge_opentelemetry
-    from microos.trace._traces import Trace, Traces, TraceSearchResult, TraceSummary
+    from microos.trace._traces import Trace, Traces, TraceSearchResult
     from microos.trace._tree import SpanRow, span_tree
     from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 

@@ -66,7 +66,9 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     if span.kind in ZIPKIN_KINDS:
         found["kind"] = ZIPKIN_KINDS[span.kind]
     if span.error:
-        found["tags"]["error"] = span.error
+        found["tags"]["error" if span.failed else "outcome"] = span.error
+    if span.traceback:
+        found["tags"] |= span._exception_attributes()
     return found
 
 

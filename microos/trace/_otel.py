@@ -7,15 +7,25 @@ spans, and appear in `microos trace`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Token
+from functools import lru_cache
 from typing import Any
 
+from microos._base import limits
+from microos._base.exceptions import redact_pydantic_input
 from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
+from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.span_recorder import OpenSpan
-from microos._telemetry.trace_context import SAMPLED, RemoteParent
+from microos._telemetry.trace_context import (
+    EMPTY,
+    RANDOM,
+    SAMPLED,
+    RemoteParent,
+    propagated_headers,
+)
 
 try:
     from opentelemetry import context, trace
@@ -24,7 +34,14 @@ try:
     from opentelemetry.sdk.trace import Event as OtelEvent
     from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
     from opentelemetry.sdk.trace.export import SpanExportResult
-    from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
+    from opentelemetry.trace import (
+        SpanContext,
+        SpanKind,
+        Status,
+        StatusCode,
+        TraceFlags,
+        TraceState,
+    )
 except ImportError as error:
     raise ImportError(missing_extra("the OpenTelemetry bridge", "otel")) from error
 
@@ -65,13 +82,19 @@ class _OtelTracer:
         found = trace.get_current_span().get_span_context()
         if not found.is_valid:
             return None
-        is_sampled = bool(found.trace_flags & SAMPLED)
-        return RemoteParent(found.trace_id.to_bytes(16, "big"), found.span_id, is_sampled)
+        state, flags = found.trace_state, found.trace_flags
+        return RemoteParent(
+            found.trace_id.to_bytes(16, "big"),
+            found.span_id,
+            bool(flags & SAMPLED),
+            propagated_headers({"tracestate": state.to_header()}) if state else EMPTY,
+            flags & RANDOM,
+        )
 
     def enter(self, span: OpenSpan) -> Token[context.Context]:
-        found = _context_of(
-            span._trace.id.hex(), f"{span._id:016x}", is_sampled=span._trace.is_sampled
-        )
+        ours = span._trace
+        flags, state = ours.is_sampled | ours.random_flag, ours.propagated.get("tracestate", "")
+        found = _context_of(ours.id.hex(), f"{span._id:016x}", flags, state)
         return context.attach(trace.set_span_in_context(trace.NonRecordingSpan(found)))
 
     def leave(self, token: Token[context.Context]) -> None:
@@ -100,14 +123,31 @@ class _OtelSpanProcessor(SpanProcessor):
         ours._trace.clock_offset = span.start_time / 1e9 - ours._started
         ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
-            ours.error = span.status.description or "error"
-            ours.keep()
+            ours._fail(_redact(span.status.description or "error")[: limits.SPAN_TEXT_MAX])
+            for event in span.events:
+                if stack := (event.attributes or {}).get("exception.stacktrace"):
+                    ours._traceback = (_redact(stack)[-limits.TRACEBACK_LENGTH :],)
         ours._end()
 
 
-def _context_of(trace_id: str, span_id: str, *, is_sampled: bool = True) -> SpanContext:
-    flags = TraceFlags(SAMPLED if is_sampled else 0)
-    return SpanContext(int(trace_id, 16), int(span_id, 16), False, flags)
+def _redact(text: object) -> str:
+    return redact_pydantic_input(safe_str(text))
+
+
+def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:
+    return SpanContext(
+        int(trace_id, 16), int(span_id, 16), False, TraceFlags(flags), _parse_state(state)
+    )
+
+
+@lru_cache(maxsize=64)
+def _parse_state(header: str) -> TraceState:
+    """Parse a `tracestate` header. OpenTelemetry would drop all of it because of a repeated key."""
+    entries: dict[str, str] = {}
+    for entry in filter(None, header.split(",")):
+        key, _, value = entry.partition("=")
+        entries.setdefault(key, value)
+    return TraceState(list(entries.items()))
 
 
 def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
@@ -127,16 +167,22 @@ def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
 def _to_readable_span(span: Span) -> ReadableSpan:
     """Convert a span to the type that OpenTelemetry exporters expect."""
     resource = {"service.name": span.service or span.node, "service.instance.id": span.node}
-    fields: Mapping[str, Any] = {k: v for k, v in span.fields.items() if v is not None}
+    fields: dict[str, Any] = {k: v for k, v in span.fields.items() if v is not None}
+    if span.error and not span.failed:
+        fields["outcome"] = span.error
+    end = round((span.time + span.duration) * 1e9)
+    events = [OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events]
+    if span.traceback:
+        events.append(OtelEvent("exception", span._exception_attributes(), end))
     return ReadableSpan(
         name=span.name,
         context=_context_of(span.trace, span.id),
         parent=_context_of(span.trace, span.parent) if span.parent else None,
         resource=Resource(resource),
         attributes=fields,
-        events=[OtelEvent(event.text, timestamp=round(event.time * 1e9)) for event in span.events],
+        events=events,
         kind=KINDS.get(span.kind, SpanKind.INTERNAL),
-        status=Status(StatusCode.ERROR, span.error) if span.error else Status(StatusCode.UNSET),
+        status=Status(StatusCode.ERROR, span.error) if span.failed else Status(StatusCode.UNSET),
         start_time=round(span.time * 1e9),
-        end_time=round((span.time + span.duration) * 1e9),
+        end_time=end,
     )

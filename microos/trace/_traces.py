@@ -11,11 +11,9 @@ exported twice.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from math import inf
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -34,8 +32,8 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import ADMIN, on_behalf_of
 from microos._telemetry.background_sender import BackgroundSender
-from microos._telemetry.span import Span
-from microos._telemetry.span_recorder import INTERNAL, OpenSpan
+from microos._telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary
+from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState
 from microos.ring.ring import seed_of, slot_of
@@ -44,6 +42,7 @@ from microos.settings import TraceSettings
 if TYPE_CHECKING:
     from microos.kv._bucket import Bucket
     from microos.kv._kv import Kv
+    from microos.trace._search import TraceIndex
 
 BUCKET = "microos.traces"
 
@@ -57,7 +56,10 @@ LIST = "microos.traces.list"
 """The internal endpoint that adds a stored trace to a node's search index."""
 
 SEARCH = "microos.traces.search"
-"""The internal endpoint that returns the traces that match a `TraceQuery`."""
+"""The internal endpoint that returns a node's candidates for a `TraceQuery`."""
+
+DESCRIBE = "microos.traces.describe"
+"""The internal endpoint that returns a node's digests of some candidates, or else of its index."""
 
 MATCH_ENDPOINT = "microos.traces.match"
 """The internal endpoint that returns a node's trace IDs that start with a prefix."""
@@ -72,6 +74,9 @@ READ_SCOPE = "microos:trace:read"
 
 BATCH_SIZE = 20
 """The number of traces whose spans are collected in a single request."""
+
+CANDIDATES_EXTRA = 20
+"""The number of candidates beyond its limit that a search examines in its first round."""
 
 SETTLE_DELAY = 1.0
 """Seconds to wait for a trace's remaining spans to finish before storing it."""
@@ -88,38 +93,6 @@ TIMEOUT = 2.0
 
 TraceExporter = BackgroundSender[Sequence[Span]]
 """Sends traces to another system (`trace/_export.py`)."""
-
-
-class TraceSummary(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A trace search result, which describes a trace without including its spans.
-
-    Example:
-        >>> await node.wait_ready()
-        >>> with microos.span("invoice"):
-        ...     pass
-        >>> summary = (await node.trace.search(text="invoice")).traces[0]
-        >>> summary.name, summary.error, len(summary.id)
-        ('invoice', '', 32)
-    """
-
-    id: str
-    """The trace ID, to pass to `node.trace.read`."""
-    name: str
-    """The name of the root span."""
-    service: str
-    """The service of the root span."""
-    node: str
-    """The name of the node that recorded the root span."""
-    time: float
-    """The start time, as Unix time on the root node's clock."""
-    duration: float
-    """The duration of the root span, in seconds."""
-    error: str = ""
-    """The root span's error, if any. A request can succeed even though a child span failed."""
-    services: tuple[str, ...] = ()
-    """The services involved in the trace. At most two are listed unless the trace is stored."""
-    spans: int = 0
-    """The number of spans, or 0 if the trace isn't stored."""
 
 
 class Trace(msgspec.Struct, frozen=True):
@@ -161,47 +134,19 @@ class TraceSearchResult(msgspec.Struct, frozen=True):
     """The names of the nodes that didn't respond in time."""
 
 
-class TraceQuery(msgspec.Struct, frozen=True, array_like=True):
-    """The filters of `Traces.search`, as sent to each node."""
+Candidates = list[tuple[TraceId, float, bool]]
+"""The result of `propose` in `_search.py`."""
 
-    service: str
-    text: str
-    failed: bool
-    slower: float
-    since: float
-    until: float
-    limit: int
-
-    def matches(self, trace: TraceSummary) -> bool:
-        """Return whether a stored trace matches the query."""
-        is_of_service = not self.service or self.service in trace.services
-        return is_of_service and self._matches(trace, trace.time)
-
-    def accepts(self, span: OpenSpan, own_service: str) -> bool:
-        """Return whether the buffered trace with this root span matches the query."""
-        services = (own_service, span.name.rpartition(".")[0])
-        is_of_service = not self.service or self.service in services
-        return is_of_service and self._matches(span, span._started + span._trace.clock_offset)
-
-    def _matches(self, found: TraceSummary | OpenSpan, time: float) -> bool:
-        return (
-            self.since <= time <= self.until
-            and found.duration >= self.slower
-            and (not self.failed or bool(found.error))
-            and self.text in found.name
-        )
-
-
-Reported = TypeVar("Reported", Span, TraceSummary)
-
-_Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
-_decode_id: Decoder[str] = Decoder(_Id)
+_decode_id: Decoder[str] = Decoder(TraceId)
 _decode_prefix: Decoder[str] = Decoder(str)
-_decode_ids: Decoder[list[str]] = Decoder(list[_Id])
-_decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[_Id, list[Span]])
-_decode_summary: Decoder[TraceSummary] = Decoder(TraceSummary)
+_decode_ids: Decoder[list[str]] = Decoder(list[TraceId])
+_decode_keep: Decoder[dict[str, list[Span]]] = Decoder(dict[TraceId, list[Span]])
+_decode_digest: Decoder[TraceDigest] = Decoder(TraceDigest)
 _decode_trace: Decoder[Trace] = Decoder(Trace)
 _decode_query: Decoder[TraceQuery] = Decoder(TraceQuery)
+_decode_describe: Decoder[tuple[TraceQuery, list[str]] | None] = Decoder(
+    tuple[TraceQuery, list[TraceId]] | None
+)
 
 
 class Traces(Handle):
@@ -234,8 +179,9 @@ class Traces(Handle):
         """Maps the IDs of traces that this node must store to the time at which to store them."""
         self._sent: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
-        self._index: dict[str, TraceSummary] = {}
-        """The search index of stored traces, oldest first."""
+        self._unacknowledged: dict[str, list[Span]] = {}
+        """This node's retained spans, until the node that will store them has acknowledged them."""
+        self._is_leaving = False
         self._exporters: Sequence[TraceExporter] = ()
         """Exporters that receive every trace that this node stores."""
         self._spans_query = ClusterQuery[list[Span]](
@@ -247,17 +193,20 @@ class Traces(Handle):
             READ_SCOPE,
             attribute=self._attribute,
         )
-        self._search_query = ClusterQuery[list[TraceSummary]](
+        self._search_query = ClusterQuery[Candidates](
+            kernel, SEARCH, self._handle_search, Candidates, "traces", READ_SCOPE
+        )
+        self._describe_query = ClusterQuery[list[TraceDigest]](
             kernel,
-            SEARCH,
-            self._handle_search,
-            list[TraceSummary],
+            DESCRIBE,
+            self._handle_describe,
+            list[TraceDigest],
             "traces",
             READ_SCOPE,
-            attribute=self._attribute_summaries,
+            attribute=self._attribute_digests,
         )
         self._match_query = ClusterQuery[list[str]](
-            kernel, MATCH_ENDPOINT, self._serve_match, list[_Id], "trace", READ_SCOPE
+            kernel, MATCH_ENDPOINT, self._serve_match, list[TraceId], "trace", READ_SCOPE
         )
         if not kernel.settings.client:
             kernel.gateway.serve(KEEP, self._store_for_client)
@@ -274,6 +223,13 @@ class Traces(Handle):
     def _bucket(self) -> Bucket[list[Span]]:
         """The stored traces. A client doesn't load the store until it needs this bucket."""
         return self._kv()._internal_bucket(BUCKET, list[Span], self._ttl)
+
+    @cached_property
+    def _index(self) -> TraceIndex:
+        """The search index of stored traces. A client doesn't load the module until a search."""
+        from microos.trace._search import TraceIndex
+
+        return TraceIndex()
 
     def _queues(self) -> tuple[QueueStatistics, ...]:
         return tuple(
@@ -311,6 +267,7 @@ class Traces(Handle):
         self,
         *,
         service: str = "",
+        node: str = "",
         text: str = "",
         failed: bool = False,
         slower: float = 0.0,
@@ -321,34 +278,53 @@ class Traces(Handle):
     ) -> TraceSearchResult:
         """Return the most recent matching traces, whether they are stored or only in memory.
 
-        A trace must match all of the given filters.
+        A trace must match all of the given filters, but each filter may match a different span.
 
         Args:
             service: Only return traces that involve this service.
-            text: Only return traces whose root span name contains this substring.
-            failed: If true, only return traces whose root span has an error.
-            slower: Only return traces that took at least this many seconds.
+            node: Only return traces in which the node with this name recorded a span or was called.
+            text: Only return traces in which a span's name, service, error, fields or events
+                contain this string, ignoring case. `key=value` matches a field exactly, and you can
+                give several such pairs. A trace ID or its prefix, a span ID and an event ID also
+                match.
+            failed: If true, only return traces with a failed span. Rejections don't count, and
+                neither do the failed attempts of a call that eventually succeeded.
+            slower: Only return traces with a span that took at least this many seconds. If `node`
+                is given, it must be one of that node's spans.
             since: Only return traces that started at or after this Unix time.
             until: Only return traces that started at or before this Unix time. To page through
                 older results, pass the `time` of the last trace on the current page.
             limit: The maximum number of traces, from 1 to 200. Defaults to 10.
-            timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
-                Defaults to 1.
+            timeout: Seconds to wait for each round of responses. Nodes that time out are listed in
+                `missing`. Defaults to 1.
 
         Raises:
             ValueError: If `limit` is out of range.
         """
         if not 1 <= limit <= limits.TRACE_RESULTS_MAX:
             raise ValueError(f"limit must be between 1 and {limits.TRACE_RESULTS_MAX}, got {limit}")
-        query = TraceQuery(service, text, failed, slower, since, until, limit)
-        responses, missing = await self._search_query.ask(encode(query), timeout)
-        found: dict[str, TraceSummary] = {}
-        for trace in (trace for traces in responses.values() for trace in traces):
-            known = found.get(trace.id, trace)
-            if (trace.spans, -trace.time) >= (known.spans, -known.time):
-                found[trace.id] = trace
-        newest = sorted(found.values(), key=lambda trace: trace.time, reverse=True)
-        return TraceSearchResult(newest[:limit], missing)
+        from microos.trace._search import match, rank_candidates
+
+        since = max(since, self._clock.wall() - self._ttl)
+        query = TraceQuery(service, node, text, failed, slower, since, until)
+        proposals, missing = await self._search_query.ask(encode(query), timeout)
+        candidates = rank_candidates(proposals.values())
+        found: list[TraceSummary] = []
+        # Candidates are only roughly in order, because nodes report the time of the matching span.
+        size = limit + CANDIDATES_EXTRA
+        while candidates and len(found) < limit:
+            batch, candidates, size = candidates[:size], candidates[size:], 2 * size
+            nodes = {m.node_id for m in self._kernel.members.all() if m.name not in missing}
+            body = encode((query, batch))
+            responses, silent = await self._describe_query.ask(body, timeout, nodes=nodes)
+            missing = tuple(sorted({*missing, *silent}))
+            digests: dict[str, list[TraceDigest]] = {id: [] for id in batch}
+            for name in sorted(responses):
+                for digest in responses[name]:
+                    digests.get(digest.id, []).append(digest)
+            found += filter(None, (match(query, each) for each in digests.values() if each))
+        found.sort(key=lambda trace: trace.time, reverse=True)
+        return TraceSearchResult(found[:limit], missing)
 
     async def delete(self, id: str, *, timeout: float = 5.0) -> None:
         """Delete a trace from the KV store and from the memory of every node.
@@ -377,7 +353,7 @@ class Traces(Handle):
 
     async def _handle_delete(self, call: IncomingCall) -> bytes:
         id = _decode_id(call.body)
-        self._index.pop(id, None)
+        self._index.remove(id)
         self._recorder.forget(id)
         return encode(None)
 
@@ -388,7 +364,7 @@ class Traces(Handle):
 
     async def _serve_match(self, call: IncomingCall) -> bytes:
         prefix = _decode_prefix(call.body)
-        known = sorted({*self._index, *self._recorder.trace_ids()})
+        known = sorted({*self._index.entries, *self._recorder.trace_ids()})
         return encode([id for id in known if id.startswith(prefix)][: limits.TRACE_RESULTS_MAX])
 
     async def _collect(self, ids: list[str], timeout: float) -> tuple[list[Span], tuple[str, ...]]:
@@ -400,15 +376,17 @@ class Traces(Handle):
         return encode(self._recorder.read(ids))
 
     async def _handle_search(self, call: IncomingCall) -> bytes:
-        query = _decode_query(call.body)
-        oldest = self._clock.wall() - self._ttl
-        stored = [trace for trace in self._index.values() if trace.time >= oldest]
-        found = {trace.id: trace for trace in stored if query.matches(trace)}
-        service = self._recorder.service
-        for span in self._recorder.root_spans(lambda s: query.accepts(s, service), query.limit):
-            found.setdefault(span.trace, _summary(span))
-        newest = sorted(found.values(), key=lambda trace: trace.time, reverse=True)
-        return encode(newest[: query.limit])
+        from microos.trace._search import propose
+
+        return encode(propose(_decode_query(call.body), self._recorder, self._index))
+
+    async def _handle_describe(self, call: IncomingCall) -> bytes:
+        from microos.trace._search import describe
+
+        request = _decode_describe(call.body)
+        if request is None:
+            return encode(list(self._index.backfill()))
+        return encode(describe(*request, self._recorder, self._index))
 
     # Untrusted clients.
 
@@ -429,19 +407,21 @@ class Traces(Handle):
                 return b""
         raise UnavailableError("this member doesn't know the client yet; retry shortly")
 
-    def _attribute(self, found: list[Reported], client: GossipMember) -> list[Reported]:
-        """Label spans or summaries with the client's real name, and a service that it may run."""
+    def _attribute(self, found: list[Span], client: GossipMember) -> list[Span]:
+        """Label spans with the client's real name, and a service that it may run."""
         may_run = partial(self._kernel.members.may_announce, client.node_id)
         return [
             replace(each, node=client.name, service=each.service if may_run(each.service) else "")
             for each in found
         ]
 
-    def _attribute_summaries(
-        self, found: list[TraceSummary], client: GossipMember
-    ) -> list[TraceSummary]:
-        # A span count would mark the summary as that of a stored trace, which takes precedence.
-        return [replace(each, spans=0) for each in self._attribute(found, client)]
+    def _attribute_digests(
+        self, found: list[TraceDigest], client: GossipMember
+    ) -> list[TraceDigest]:
+        # A span count would mark the digest as that of a stored trace, which takes precedence.
+        return [
+            replace(each, outline=self._attribute(each.outline, client), stored=0) for each in found
+        ]
 
     # Storing.
 
@@ -453,13 +433,13 @@ class Traces(Handle):
 
     async def _store_retained(self) -> None:
         """Once a second, forward retained traces to their replica owners and store due traces."""
-        has_index = self._kernel.local.is_untrusted  # It may not read traces, so it indexes none.
+        has_index = self._kernel.settings.client  # It holds no replicas, so it indexes no traces.
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:
-                if not has_index and self._kernel.ring.current()[0].number:
+                if not has_index and self._is_in_ring():
                     await self._backfill_index()
                     has_index = True
                 self._send_to_owners()
@@ -470,40 +450,70 @@ class Traces(Handle):
             except Exception as error:
                 self._kernel.telemetry.internal_error("traces", error)
 
+    def _is_in_ring(self) -> bool:
+        members = self._kernel.ring.current()[0].members
+        return any(member.node_id == self._kernel.node_id for member in members)
+
     def _owners_of(self, trace: str) -> list[NodeId]:
         """Return a trace's live replica owners, the first of which stores the trace."""
         row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node_id for owner in row if owner.node_id in alive]
 
-    def _take_retained(self) -> list[tuple[NodeId, dict[str, list[Span]]]]:
-        """Take the retained traces from the recorder, grouped by the node that will store them."""
-        retained = self._recorder.retained
-        by_owner: dict[NodeId, dict[str, list[Span]]] = {}
-        for id in list(retained):
-            if owners := self._owners_of(id):
-                by_owner.setdefault(owners[0], {})[id] = retained.pop(id)
-        return list(by_owner.items())
+    def _take_retained(self) -> None:
+        """Move the recorder's retained traces to `_unacknowledged`, as far as there is room."""
+        waiting = self._unacknowledged
+        for id in list(self._recorder.retained):
+            if id in waiting or len(waiting) < limits.TRACES_WAITING:
+                spans = self._recorder.take_retained(id)
+                waiting[id] = _trim_spans(_merge_spans(waiting.get(id, ()), spans))
+
+    def _batches(
+        self, traces: dict[str, list[Span]], excluded: Collection[NodeId] = ()
+    ) -> Iterator[tuple[NodeId, dict[str, list[Span]]]]:
+        """Group traces by the node that will store them, in batches that fit into one call."""
+        by_owner: dict[NodeId, list[str]] = {}
+        for id in traces:
+            if owners := [owner for owner in self._owners_of(id) if owner not in excluded]:
+                by_owner.setdefault(owners[0], []).append(id)
+        size = limits.RPC_BODY_MAX // limits.KV_VALUE_MAX - 1
+        for node_id, ids in by_owner.items():
+            for begin in range(0, len(ids), size):
+                yield node_id, {id: traces[id] for id in ids[begin : begin + size]}
 
     def _send_to_owners(self) -> None:
         """Send each retained trace to its first replica owner, which will store it."""
+        self._take_retained()
         deadline = self._clock.now() + TIMEOUT
-        for node_id, traces in self._take_retained():
+        for node_id, traces in list(self._batches(self._unacknowledged)):
             done = partial(self._on_sent, traces)
             self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
 
     def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
-        # On failure, requeue the traces so that they are resent to the first live replica owner.
-        if isinstance(outcome, MicroosError):
-            self._recorder.retained.update(traces)
+        if not isinstance(outcome, MicroosError):
+            for id, spans in traces.items():
+                if self._unacknowledged.get(id) is spans:
+                    del self._unacknowledged[id]
 
     async def _leave(self) -> None:
-        """Forward any remaining retained traces to their replica owners before the node leaves."""
+        """Hand all traces that aren't stored yet to other replica owners before the node leaves."""
+        self._is_leaving = True
+        self._take_retained()
+        traces = {
+            id: _trim_spans(_merge_spans(self._unacknowledged.get(id, ()), self._sent.get(id, ())))
+            for id in self._unacknowledged | self._sent
+        }
+        excluded = {self._kernel.node_id}
         with self._kernel.quorum_probe.until_cluster_gone():
-            for node_id, traces in self._take_retained():
-                with suppress(MicroosError):
+            while batch := next(self._batches(traces, excluded), None):
+                node_id, sent = batch
+                try:
                     deadline = self._clock.now() + TIMEOUT
-                    await self._kernel.calls.attempt(node_id, KEEP, encode(traces), deadline)
+                    await self._kernel.calls.attempt(node_id, KEEP, encode(sent), deadline)
+                except MicroosError:
+                    excluded.add(node_id)  # It may be leaving too.
+                else:
+                    traces = {id: spans for id, spans in traces.items() if id not in sent}
 
     def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         for id, spans in _decode_keep(body).items():
@@ -511,6 +521,8 @@ class Traces(Handle):
         return b""
 
     def _schedule(self, id: str, spans: list[Span]) -> None:
+        if self._is_leaving:
+            raise UnavailableError("this node is shutting down; send the trace to another owner")
         if id in self._due or len(self._due) < limits.TRACES_WAITING:
             self._due.setdefault(id, self._clock.now() + SETTLE_DELAY)
             sent = self._sent.setdefault(id, [])
@@ -518,23 +530,26 @@ class Traces(Handle):
 
     async def _backfill_index(self) -> None:
         """Rebuild the in-memory search index after a restart by querying the other nodes."""
-        query = encode(TraceQuery("", "", False, 0.0, 0.0, inf, limits.TRACE_INDEX_BACKFILL))
-        responses, _ = await self._search_query.collect(query, TIMEOUT)
-        for trace in sorted(
-            (trace for traces in responses.values() for trace in traces if trace.spans),
-            key=lambda trace: trace.time,
-        ):
-            self._index.setdefault(trace.id, trace)
+        members = {member.node_id for member in self._kernel.members.all() if not member.is_client}
+        responses, _ = await self._describe_query.collect(encode(None), TIMEOUT, nodes=members)
+        stored = [
+            each for found in responses.values() for each in found if each.stored and each.outline
+        ]
+        for digest in sorted(stored, key=lambda digest: digest.outline[0].time):
+            known = self._index.entries.get(digest.id)
+            if known is None or known[0].stored < digest.stored:
+                self._index.add(digest, self._clock.wall() - self._ttl)
 
     async def _store(self, ids: list[str]) -> None:
         """Collect the spans of these traces from all nodes and store them."""
+        from microos.trace._search import digest_of
+
         for id in ids:
             del self._due[id]
         found, _ = await self._collect(ids, TIMEOUT)
         for id in ids:
-            spans = _merge_spans(
-                self._sent.pop(id, []), (span for span in found if span.trace == id)
-            )
+            # The spans stay in `_sent` until they are stored, so that `_leave` can hand them over.
+            spans = _merge_spans(self._sent[id], (span for span in found if span.trace == id))
             try:
                 stored = await self._bucket.get(id) or []
                 merged = _trim_spans(_merge_spans(stored, spans))
@@ -543,9 +558,10 @@ class Traces(Handle):
             except MicroosError:
                 self._schedule_retry(id, spans)
                 continue
+            if id not in self._due:
+                del self._sent[id]
             if merged:
-                first = next((span for span in merged if not span.parent), merged[0])
-                self._announce(_summary(first, merged))
+                self._announce(digest_of(merged, is_stored=True))
                 known = {(span.node, span.id) for span in stored}
                 for exporter in self._exporters:
                     exporter.put([span for span in merged if (span.node, span.id) not in known])
@@ -555,22 +571,20 @@ class Traces(Handle):
         newest = max((span.time for span in spans), default=0.0)
         if self._clock.wall() > newest + RETRY_WINDOW:
             self._kernel.runtime.counters["traces.lost"] += 1
+            if id not in self._due:
+                del self._sent[id]
         else:
-            self._due[id], self._sent[id] = self._clock.now() + RETRY_DELAY, spans
+            self._due[id] = self._clock.now() + RETRY_DELAY
+            self._sent[id] = _merge_spans(self._sent[id], spans)
 
-    def _announce(self, trace: TraceSummary) -> None:
+    def _announce(self, trace: TraceDigest) -> None:
         """Add a stored trace to the search index of each of its replica owners."""
         deadline = self._clock.now() + TIMEOUT
         for node_id in self._owners_of(trace.id):
             self._kernel.calls.post(node_id, LIST, encode(trace), deadline, do_nothing)
 
     def _handle_index(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        trace = _decode_summary(body)
-        oldest = self._clock.wall() - self._ttl
-        self._index[trace.id] = trace
-        first = next(iter(self._index.values()))
-        if len(self._index) > limits.TRACE_INDEX_SIZE or first.time < oldest:
-            del self._index[first.id]
+        self._index.add(_decode_digest(body), self._clock.wall() - self._ttl)
         return b""
 
 
@@ -600,25 +614,3 @@ def _trim_spans(spans: list[Span]) -> list[Span]:
 def _check_id(id: str) -> None:
     if not re.fullmatch("[0-9a-f]{32}", id):
         raise ValueError(f"expected a trace ID of 32 hex digits (0-9, a-f), got {id!r}")
-
-
-def _summary(first: Span, stored: Sequence[Span] = ()) -> TraceSummary:
-    """Summarize a trace.
-
-    Args:
-        first: The root span.
-        stored: All of the trace's spans if it has been stored; otherwise empty.
-    """
-    called = first.name.rpartition(".")[0] if first.kind == "call" else ""
-    services = [first.service, called, *(span.service for span in stored)]
-    return TraceSummary(
-        id=first.trace,
-        name=first.name,
-        service=first.service,
-        node=first.node,
-        time=first.time,
-        duration=first.duration,
-        error=first.error,
-        services=tuple(dict.fromkeys(service for service in services if service)),
-        spans=len(stored),
-    )

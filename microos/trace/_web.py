@@ -9,12 +9,13 @@ If a request has a `traceparent` header, its span is added to the trace that the
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from microos._telemetry.span_recorder import SERVER, OpenSpan, _current, span
+from microos._telemetry.span_recorder import SERVER, SERVER_ERROR, OpenSpan, _current, span
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Any]]
@@ -30,9 +31,6 @@ HEADERS = (
 
 PATH_MAX = 200
 """A span's `path` field is truncated to this many characters."""
-
-SERVER_ERROR = 500
-"""Responses with this status code or a higher one mark the span as failed."""
 
 
 def hide_from_server(
@@ -68,9 +66,23 @@ def _start_span(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
 
 def _record_status(found: OpenSpan, status: int) -> None:
     found["status"] = status
-    if status >= SERVER_ERROR:
-        found.error = f"status {status}"
-        found.keep()
+    if status >= SERVER_ERROR and not found._is_failure:
+        found._fail(f"status {status}")
+        _record_handled_exception()  # Starlette's exception handlers respond in an `except` block.
+
+
+def _record_handled_exception(sender: object = None, **details: object) -> None:
+    """Add the exception that a web framework is turning into a response to the request's span."""
+    current, error = _current.get(), sys.exception()
+    if current is not None and current._kind == SERVER and error is not None:
+        current._set_error(error)
+
+
+def _connect_exception_signals() -> None:
+    """Subscribe to the exceptions of Flask and Django, which never reach a middleware."""
+    for name in ("flask.signals", "django.core.signals"):
+        if name in sys.modules:
+            sys.modules[name].got_request_exception.connect(_record_handled_exception)
 
 
 class AsgiTracingMiddleware:
@@ -89,6 +101,7 @@ class AsgiTracingMiddleware:
     """
 
     def __init__(self, app: AsgiApp) -> None:
+        _connect_exception_signals()
         self._app = app
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -134,6 +147,7 @@ class WsgiTracingMiddleware:
     """
 
     def __init__(self, app: WsgiApp) -> None:
+        _connect_exception_signals()
         self._app = app
 
     def __call__(

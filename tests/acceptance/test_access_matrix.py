@@ -428,6 +428,7 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: request(node, "microos.kv.turn", DURABLE_KEY),
     lambda node: request(node, "microos.kv.changes", PollDurableChanges(0, [f"{SECRET}-durable"])),
     lambda node: request(node, "microos.spans", [encode([TRACE]), None]),
+    lambda node: request(node, "microos.traces.describe", [encode(None), None]),
 ]
 """Requests that the library wouldn't send for a client with neither scope nor data access."""
 

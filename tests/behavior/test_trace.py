@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -74,3 +75,50 @@ async def test_an_application_span_contains_its_calls_and_its_failure(app: App) 
     trace = await node.trace.read(found.id, timeout=PATIENCE)
     assert {("", "span request"), ("span request", "call shop.price")} <= edges_of(trace).keys()
     assert all(span.error for span in trace.spans)
+    tracebacks = {span.kind: span.traceback.splitlines() for span in trace.spans}
+    assert tracebacks["handler"][1].endswith("in price")
+    assert tracebacks["handler"][-1] == "LookupError: no such item"
+    assert "in price" not in str(tracebacks["span"])  # The caller never receives the traceback.
+
+
+async def test_trace_state_and_flags_reach_every_kind_of_handler(app: App) -> None:
+    shop, seen = Service("shop"), {}
+
+    def record(kind: str) -> None:
+        headers = microos.trace.headers()
+        seen[kind] = headers["traceparent"][-2:], headers.get("tracestate")
+
+    @shop.rpc
+    async def plain() -> None:
+        record("call")
+
+    @shop.rpc(idempotent=True)
+    async def idempotent() -> None:
+        record("idempotent")
+
+    @shop.rpc
+    async def numbers() -> AsyncIterator[int]:
+        record("stream")
+        yield 1
+
+    @shop.on("order.seen")
+    async def message(order: int) -> None:
+        record("message")
+
+    @shop.on("order.placed", group="mail", durable=True, start="earliest")
+    async def event(order: int) -> None:
+        record("event")
+
+    await app.open(shop)
+    node = await app.open()
+    parent = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-02", "tracestate": "a@=1,b=2"}
+
+    with microos.span("request", parent=parent):
+        await node.call(plain)
+        await node.call(idempotent)
+        assert [number async for number in node.call(numbers)] == [1]
+        await node.publish("order.seen", 1)
+        await node.event.topic("order.placed").publish(1)
+
+    await app.eventually(lambda: len(seen) == 5)
+    assert seen == dict.fromkeys(seen, ("02", "a@=1,b=2"))

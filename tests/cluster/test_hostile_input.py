@@ -35,7 +35,7 @@ from microos._cluster.formation.join import STATE_CLUSTER
 from microos._cluster.membership.driver import CHANGE_INTERVAL, MANY_MEMBERS
 from microos._net.wire import Channel
 from microos._storage.snapshot import encode_snapshot
-from microos._telemetry.span import Span
+from microos._telemetry.span import Span, TraceQuery
 from microos.config._machine import ConfigMachine
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.event._store import ReadEventsRequest as EventRequest
@@ -50,7 +50,7 @@ from microos.ring.core import RingChanged
 from microos.ring.messages import AnyRingRequest, RingRequestBatch
 from microos.ring.reports import InSyncReport
 from microos.rpc.messages import CallFrame
-from microos.trace._traces import KEEP, TraceQuery
+from microos.trace._traces import KEEP
 from tests.sim.fuzzer import MessageFuzzer
 from tests.sim.scenario import Cluster, run_cluster
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 import gc
 import weakref
 from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from math import sqrt
 from random import Random
 
 import msgspec
+import pydantic
 import pytest
 import trio
 from hypothesis import given
@@ -75,6 +79,75 @@ def test_spans_and_traces_to_store_are_bounded(monkeypatch: pytest.MonkeyPatch) 
         recorder.span("span", "work")._end(OSError("the disk is full"))
         recorder._allowed = 1e9
     assert len(recorder.retained) == limits.TRACES_WAITING
+
+
+def fail_in_span(recorder: SpanRecorder, function: Callable[[], object]) -> Span:
+    with suppress(Exception), recorder.span("span", "work") as span:
+        function()
+    return recorder.read([span._trace.id.hex()])[0]
+
+
+def test_a_noisy_error_leaves_room_for_a_rare_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    recorder = new_recorder(sample=0.0)
+    monkeypatch.setattr(recorder, "now", lambda: recorder._counted_at)
+    empty: dict[str, int] = {}
+    for _ in range(100):
+        fail_in_span(recorder, lambda: empty["noisy"])
+
+    rare = fail_in_span(recorder, lambda: empty["rare"])
+
+    assert len(recorder.retained) == 11
+    assert rare.trace in recorder.retained
+
+
+def test_a_traceback_keeps_the_innermost_frames_of_every_linked_exception() -> None:
+    def ping(depth: int) -> None:
+        pong(depth)
+
+    def pong(depth: int) -> None:
+        if depth:
+            ping(depth - 1)
+        raise OSError("postgres://ann:hunter2@db is down " + "x" * 100_000)
+
+    def validate() -> None:
+        pydantic.TypeAdapter(int).validate_python("hunter" + "2")
+
+    def work() -> None:
+        errors = []
+        for step in (partial(ping, 200), *[validate] * 500):
+            try:
+                step()
+            except Exception as error:
+                errors.append(error)
+        raise ExceptionGroup("steps", errors[1:]) from errors[0]
+
+    text = fail_in_span(new_recorder(), work).traceback
+
+    assert len(text) <= limits.TRACEBACK_LENGTH
+    for expected in ("[outer frames omitted]", "raise OSError(", "direct cause", "in validate\n"):
+        assert expected in text
+    assert "ExceptionGroup: steps" in text
+    assert "Exception 1 of 500" in text
+    assert "hunter2" not in text
+
+
+def test_a_rejection_has_no_traceback() -> None:
+    def reject() -> None:
+        raise RejectedError("out of stock")
+
+    span = fail_in_span(new_recorder(), reject)
+
+    assert (span.rejected, span.failed, span.traceback) == (True, False, "")
+
+
+def test_a_failure_after_the_end_of_the_request_is_retained() -> None:
+    recorder = new_recorder(sample=0.0)
+    with recorder.span("span", "request"):
+        background = recorder.span("span", "background")
+
+    background._end(OSError("the disk is full"))
+
+    assert len(recorder.retained) == 1
 
 
 def test_a_commit_of_the_node_itself_stores_no_trace() -> None:

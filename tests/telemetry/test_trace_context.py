@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextvars import copy_context
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -77,18 +79,20 @@ KEY = "abcdefghijklmnopqrstuvwxyz0123456789_-*/"
         (f"foo=1,{'t' * 241}@{'v' * 14}=1", None),
         (",".join(f"bar{n}={n}" for n in range(32)), None),
         ("", ""),
-        ("foo=1,foo=1", ""),
-        ("foo=1,foo=2", ""),
+        ("foo=1,foo=1", None),
+        ("foo=1,foo=2", None),
         ("foo =1", ""),
         ("FOO=1", ""),
         ("foo.bar=1", ""),
-        ("foo@=1,bar=2", ""),
+        ("foo@=1,bar=2", None),
         ("@foo=1,bar=2", ""),
-        ("foo@@bar=1,bar=2", ""),
-        ("foo@bar@baz=1,bar=2", ""),
+        ("foo@@bar=1,bar=2", None),
+        ("foo@bar@baz=1,bar=2", None),
         (f"foo=1,{'z' * 257}=1", ""),
-        (f"foo=1,{'t' * 242}@v=1", ""),
-        (f"foo=1,t@{'v' * 15}=1", ""),
+        (f"foo=1,{'t' * 242}@v=1", None),
+        (f"foo=1,t@{'v' * 15}=1", None),
+        ("foo=bar=baz", ""),
+        ("foo=,bar=3", ""),
         (",".join(f"bar{n}={n}" for n in range(33)), ""),
     ],
 )
@@ -100,6 +104,29 @@ def test_the_tracestate_of_other_vendors_is_propagated_if_it_is_valid(
 
     assert continued.get("tracestate", "") == (text if expected is None else expected)
     assert continued["baggage"] == "a=1"
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [(f"00-{ID}-{SPAN}-02", "02"), (f"00-{ID}-{SPAN}-ff", "03"), (f"cc-{ID}-{SPAN}-0a-x", "02")],
+)
+def test_known_flags_are_propagated_and_others_are_cleared(text: str, flags: str) -> None:
+    with microos.span("work", parent={"traceparent": text}):
+        continued = trace.headers()["traceparent"]
+
+    assert (continued[:2], continued[-2:]) == ("00", flags)
+
+
+def test_oversized_headers_lose_long_entries_first_and_outlive_their_request() -> None:
+    long = [f"k{number}={'v' * 250}" for number in range(30)]
+    state = ",".join(["a=1", *long, "z=1"])
+    parent = {"traceparent": VALID, "tracestate": state, "baggage": "b=" + "1" * 5000}
+    with microos.span("work", parent=parent):
+        continued, background = trace.headers(), copy_context()
+
+    assert continued["tracestate"].split(",") == ["a=1", *long[:16], "z=1"]
+    assert "baggage" not in continued
+    assert background.run(trace.headers)["tracestate"].split(",") == ["a=1", *long[:2], "z=1"]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,8 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
 from opentelemetry.proto.trace.v1.trace_pb2 import Span as OtlpSpan
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.trace import get_current_span
+from opentelemetry.trace import get_current_span, use_span
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 import microos
 from microos import blocking
@@ -27,6 +28,7 @@ from microos.settings import TraceSettings
 from microos.trace import _otel as otel
 from microos.trace._export import ATTEMPTS_MAX, ExportFailed, exporters_of, start_exporter
 from tests.proc.processes import Processes, eventually
+from tests.spans import new_recorder
 
 shop = microos.Service("shop")
 
@@ -240,6 +242,7 @@ def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
     assert spans[0].tags["number"] == "7"
     assert [diagnostic.value for diagnostic in spans[0].annotations] == ["begun"]
     assert "there is no lamp" in spans[3].tags["error"]
+    assert "in order\n" in spans[3].tags["exception.stacktrace"]
 
 
 @pytest.mark.proc
@@ -266,6 +269,11 @@ def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> N
     }
     (failed,) = (span for span, _ in found if span.kind == OtlpSpan.SPAN_KIND_SERVER)
     assert "there is no lamp" in failed.status.message
+    (event,) = failed.events
+    exception = _texts(event.attributes)
+    assert event.name == "exception"
+    assert "in order\n" in exception.pop("exception.stacktrace")
+    assert exception == {"exception.type": "LookupError", "exception.message": "there is no lamp"}
     assert failed.end_time_unix_nano > failed.start_time_unix_nano
     assert failed.parent_span_id in {span.span_id for span, _ in found}
 
@@ -295,6 +303,27 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
         ("handler", "shop.order", "shop.order"),
     ]
     assert trace.spans[0].fields == {"user": "ann"}
+
+
+def test_the_bridge_passes_on_state_flags_and_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorder, "external_tracer", None)
+    monkeypatch.setattr(recorder, "recorders", [new_recorder()])
+    provider, propagator = TracerProvider(), TraceContextTextMapPropagator()
+    otel.bridge_opentelemetry(provider)
+    sent = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-03", "tracestate": "a=1,b=2"}
+    theirs: dict[str, str] = {}
+
+    with use_span(get_current_span(propagator.extract(sent))), microos.span("inner"):
+        ours = microos.trace.headers()
+    with microos.span("outer", parent=sent):
+        propagator.inject(theirs)
+        with pytest.raises(KeyError), provider.get_tracer("tests").start_as_current_span("query"):
+            raise KeyError("book")
+
+    for headers in (ours, theirs):
+        assert (headers["traceparent"][-2:], headers["tracestate"]) == ("03", "a=1,b=2")
+    (failed,) = (span for span in recorder.recorders[0].read(["12" * 16]) if span.failed)
+    assert 'raise KeyError("book")' in failed.traceback
 
 
 def test_a_missing_server_delays_nothing_and_is_reported() -> None:

@@ -104,7 +104,8 @@ def test_other_traces_are_neither_stored_nor_exported() -> None:
         cluster.crash(3)
 
         assert before.spans == 0
-        assert (await cluster[4].trace.search(text="order")).traces == []
+        (rest,) = (await cluster[4].trace.search(text="order")).traces
+        assert (rest.node, rest.spans) == (cluster[0].name, 0)  # Only in the callees' memory.
         assert exported.spans == []
 
     run_cluster(scenario, 5, seed=62, services=shop, settings=settings)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException, Request
 from flask import Flask
 from starlette.testclient import TestClient
 
 from microos import trace
+from microos._telemetry.span import TraceQuery
 from microos._telemetry.span_recorder import SpanRecorder, internal_work, recorders
+from microos.trace._search import TraceIndex, propose
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 from tests.spans import new_recorder
 
@@ -23,6 +26,11 @@ def recorder() -> Iterator[SpanRecorder]:
     recorders.append(recorder)
     yield recorder
     recorders.remove(recorder)
+
+
+def listed(recorder: SpanRecorder) -> list[str]:
+    query = TraceQuery("", "", "", False, 0.0, 0.0, inf)
+    return [id for id, _, _ in propose(query, recorder, TraceIndex())]
 
 
 def recorded(recorder: SpanRecorder) -> list[tuple[str, str, dict[str, object]]]:
@@ -44,8 +52,8 @@ def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     assert client.get("/orders/7").json() == "12" * 16
     assert client.get("/orders/0").status_code == 500
     assert client.get("/", headers=[("traceparent", "00")]).status_code == 404  # Sent twice.
-    requests = recorder.root_spans(lambda span: span.name != "GET /", 1)
-    assert [span.name for span in requests] == ["GET /orders/{id}"]
+    assert "12" * 16 in listed(recorder)
+    assert "in order\n" in recorder.read(["12" * 16])[1].traceback
     assert recorded(recorder) == [
         ("GET /orders/{id}", "", {"path": "/orders/7", "status": 200}),
         ("GET /orders/{id}", "ZeroDivisionError: division by zero", {"path": "/orders/0"}),
@@ -64,7 +72,7 @@ def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
     TestClient(app).get("/microos")
 
     assert [span.name for span in recorder.spans] == ["read", "GET /microos"]
-    assert recorder.root_spans(lambda span: True, 10) == []
+    assert listed(recorder) == []
 
 
 def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:
@@ -81,5 +89,43 @@ def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:
     assert client.get("/orders/0", headers=PARENT).status_code == 500
     assert recorded(recorder) == [
         ("GET /orders/7", "", {"path": "/orders/7", "status": 200}),
-        ("GET /orders/0", "status 500", {"path": "/orders/0", "status": 500}),
+        (
+            "GET /orders/0",
+            "ZeroDivisionError: division by zero",
+            {"path": "/orders/0", "status": 500},
+        ),
     ]
+    assert "in order\n" in recorder.read(["12" * 16])[1].traceback
+
+
+def test_exceptions_that_fastapi_handles_fail_a_span_only_with_a_5xx(
+    recorder: SpanRecorder,
+) -> None:
+    app = FastAPI()
+    app.add_middleware(AsgiTracingMiddleware)
+
+    @app.get("/{status}")
+    async def respond(status: int) -> None:
+        with trace.span("respond"):
+            raise HTTPException(status)
+
+    client = TestClient(app, headers=PARENT)
+    client.get("/404")
+    client.get("/503")
+
+    found = [(s.failed, "in respond\n" in s.traceback) for s in recorder.read(["12" * 16])]
+    assert found == [(False, False)] * 2 + [(True, True)] * 2
+
+
+def test_repeated_headers_are_combined(recorder: SpanRecorder) -> None:
+    app = FastAPI()
+    app.add_middleware(AsgiTracingMiddleware)
+
+    @app.get("/")
+    async def states(request: Request) -> list[str]:
+        with trace.span("again", parent=request.headers):
+            inner = trace.headers()
+        return [each["tracestate"] for each in (trace.headers(), inner)]
+
+    sent = [*PARENT.items(), ("tracestate", "a=1"), ("tracestate", ""), ("TraceState", "b=2")]
+    assert TestClient(app).get("/", headers=sent).json() == ["a=1,b=2"] * 2

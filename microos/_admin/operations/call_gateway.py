@@ -83,7 +83,9 @@ async def call(
             _name_argument(error, list(parameters["properties"]) if parameters else [])
             raise
     last = own._trace.recorder.last_child_of(own)
-    responder = "" if last is None else last._node or "".join(a.node for a in last._attempts[-1:])
+    responder = ""
+    if last is not None:
+        responder = last._node or next((a.node for a in last._attempts if not a.error), "")
     duration = round(1000 * (caller.clock.now() - started), 3)
     return CallOutcome(result, is_complete, duration, responder, own._trace.id.hex())
 

@@ -563,8 +563,9 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
     runs = groupby(events, lambda event: (event.topic, event.content_type, event.traceparent))
     for (topic, content_type, trace), group in runs:
         run = list(group)
+        parent = {"traceparent": trace, "tracestate": run[0].metadata.get("tracestate", "")}
         try:
-            with span("cloudevents", parent={"traceparent": trace} if trace else caller.headers):
+            with span("cloudevents", parent=parent if trace else caller.headers):
                 await node.event.topic(topic).publish_many(
                     [event.value for event in run],
                     keys=[event.key for event in run],

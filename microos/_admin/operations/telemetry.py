@@ -65,6 +65,8 @@ class TraceTree(Struct):
     id: str
     spans: list[SpanRow]
     missing: tuple[str, ...]
+    cause: str = ""
+    """The ID of the span in which the trace's failure originated, if the trace failed."""
 
 
 @operation("logs", scope="microos:log:read", http="GET /logs")
@@ -226,7 +228,7 @@ async def history(node: Node, *, timeout: float) -> TrafficHistory:
 def _show_traces(matches: Any, _: Arguments) -> Output:
     yield TextTable(
         matches["traces"],
-        "time id ms name node error",
+        "time id ms name node status error",
         time=time_cell("time", "%H:%M:%S"),
         ms=lambda row: f"{row['duration'] * 1000:.1f}",
         error=lambda row: row.get("error", ""),
@@ -239,6 +241,7 @@ async def search_traces(
     node: Node,
     *,
     service: ServiceName = "",
+    on: Annotated[str, CliSyntax(metavar="NODE")] = "",
     text: str = "",
     failed: bool = False,
     slower: Annotated[float, Meta(ge=0.0)] = 0.0,
@@ -254,18 +257,23 @@ async def search_traces(
 
     Args:
         service: Show only traces that involve this service.
-        text: Show only traces whose name contains this string.
-        failed: Show only traces with an error.
-        slower: Show only traces that took at least this long.
+        on: Show only traces that involve the node with this name.
+        text: Show only traces with this string in any span's name, error or attributes. Also
+            accepts key=value, a trace ID or its prefix, a span ID, or an event ID.
+        failed: Show only traces with a failed span, not counting rejections and calls that
+            succeeded after a retry.
+        slower: Show only traces with a span that took at least this long.
         since: Show only traces since this time, such as 10m (ago) or 2026-12-31T18:00.
         limit: The maximum number of traces to show.
 
     Examples:
         microos traces --failed
         microos traces --service orders --slower 500ms
+        microos traces --text order=o-4711
     """
     return await node.trace.search(
         service=service,
+        node=on,
         text=text,
         failed=failed,
         slower=slower,
@@ -285,15 +293,33 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
         span, indent = row["span"], "  " * row["depth"]
         fields = "".join(f" {key}={format_value(v)}" for key, v in span.get("fields", {}).items())
         times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
-        yield escape_for_terminal(
-            f"{times}  {span['node']:<{width}}  {indent}{span['kind']} {span['name']}{fields}"
-        )
+        title = f"{span['kind']} {span['name']}{fields}"
+        if row["status"] in ("retried", "rejected"):
+            title += f" ({row['status']})"
+        yield escape_for_terminal(f"{times}  {span['node']:<{width}}  {indent}{title}")
         notes = [event[1] for event in span.get("events", ())]
         if span.get("error") and span["id"] not in propagated:
             notes.append(span["error"])
         for note in notes:
             yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
+    yield from _show_tracebacks([row["span"] for row in rows], trace["cause"])
     yield from missing_notice(trace["missing"])
+
+
+def _show_tracebacks(spans: list[Any], cause: str) -> Output:
+    """Show each distinct traceback once, with that of the cause last."""
+    # The traceback of an enclosing span on the same node only adds outer frames.
+    raised = {(s.get("parent"), s["node"]) for s in spans if s.get("traceback")}
+    distinct = {
+        span["traceback"]: span
+        for span in spans
+        if span.get("traceback") and (span["id"], span["node"]) not in raised
+    }
+    for span in sorted(distinct.values(), key=lambda span: span["id"] == cause):
+        yield ""
+        yield escape_for_terminal(f"{span['kind']} {span['name']} on {span['node']}:")
+        for line in span["traceback"].splitlines():
+            yield escape_for_terminal(f"  {line}".rstrip())
 
 
 @operation(
@@ -305,7 +331,7 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
     show=_show_trace,
 )
 async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
-    """Show the spans of one trace, across all nodes.
+    """Show the spans of one trace, across all nodes, and the tracebacks of those that failed.
 
     Trace IDs appear in the output of `microos traces`, in log lines and in the console. You can
     abbreviate an ID to a unique prefix of at least four digits. The exit code is 1 if the trace
@@ -314,9 +340,11 @@ async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float
     Example:
         microos trace 4bf92f35
     """
-    from microos.trace._tree import span_tree
+    from microos.trace._tree import find_cause, span_tree
 
     if PREFIX.fullmatch(id):  # The prefix didn't match any known trace ID.
         return TraceTree(id, [], ())
     trace = await node.trace.read(id, timeout=timeout / 2)
-    return TraceTree(trace.id, span_tree(trace.spans), trace.missing)
+    rows = span_tree(trace.spans)
+    cause = find_cause(rows)
+    return TraceTree(trace.id, rows, trace.missing, "" if cause is None else cause.id)

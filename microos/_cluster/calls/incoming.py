@@ -42,6 +42,8 @@ class IncomingCall(msgspec.Struct, frozen=True):
     """Whether this node started the handler itself, to deliver a message or an event."""
     on_start: Callable[[], object] | None = None
     """Called in the application's thread when the handler starts to execute."""
+    span_fields: Mapping[str, Any] | None = None
+    """The fields of the handler's span, if the call delivers a durable event."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):

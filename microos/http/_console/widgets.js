@@ -203,7 +203,7 @@ const GUIDANCE = {
   remote: [
     "error",
     "The handler raised an exception.",
-    "The traceback is in the logs of its node.",
+    "The traceback is in the failed trace, and in the logs of its node.",
   ],
 };
 

@@ -220,6 +220,25 @@ def test_a_trace_a_key_and_a_record_show_their_details(console: Console) -> None
     expect(ids).to_have_text([first])
 
 
+def test_a_failed_trace_shows_its_traceback_and_its_spans_collapse(console: Console) -> None:
+    page = console.page
+    page.evaluate("location.hash = '#/traces?errors=1&service=payments&node=shop-1&text=bank'")
+    page.locator("main tbody tr", has_text="does not answer").locator("a.cover").first.click()
+    expect(page.locator(".headline")).to_contain_text("payments.charge failed on shop-1")
+    expect(page.locator(".traceback")).to_contain_text("in charge")
+    page.evaluate(AXE_SCRIPT)
+    assert page.evaluate(SERIOUS, "main") == []
+    assert page.evaluate(LAYOUT_PROBLEMS) == []
+
+    spans = page.locator(".waterfall .sp")
+    spans.first.focus()
+    page.keyboard.press("ArrowDown")
+    page.keyboard.press("ArrowLeft")
+    expect(spans).to_have_count(2)
+    page.get_by_role("button", name="Children of attempt", expanded=False).press("Enter")
+    expect(spans).to_have_count(9)
+
+
 def test_the_keyboard_reaches_everything(console: Console) -> None:
     page, keyboard = console.page, console.page.keyboard
     title = page.locator("h1 > .truncate")

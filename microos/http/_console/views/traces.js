@@ -1,5 +1,5 @@
 // Traces: the search, and the waterfall of one trace with its critical path and logs.
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { anchorAt, useWidth } from "../charts.js";
 import { useFilters, useRoute, useTimeRange } from "../context.js";
 import { formatAge, formatMs, formatTime, formatValue } from "../format.js";
@@ -23,6 +23,19 @@ const DURATIONS = [
   ["800", "Over 800 ms"],
 ];
 
+// The icon and the color of each status. Only a failure is red.
+const LOOKS = { failed: "error", retried: "warn" };
+
+// Deeper spans aren't indented further, to leave room for their names.
+const INDENT_MAX = 14;
+
+const OUTCOMES = { ok: "Completed in", rejected: "Rejected after", cancelled: "Cancelled after" };
+
+const STATUS_NOTES = {
+  retried: "Another attempt succeeded, so this error didn't affect the request.",
+  rejected: "A rejection is a valid response, and doesn't count as a failure.",
+};
+
 // Adds the fields that the view shows to a span, or to the summary of a trace.
 function withDisplayFields(span) {
   const dot = span.name.lastIndexOf(".");
@@ -37,14 +50,17 @@ function withDisplayFields(span) {
 
 const summariesOf = ({ data }) => data.traces.map(withDisplayFields);
 
-function traceOf({ data: { id, spans: rows } }) {
-  const spans = rows.map(({ span, depth, start }) => ({
+function traceOf({ data: { id, spans: rows, cause } }) {
+  const spans = rows.map(({ span, depth, start, status }) => ({
     ...withDisplayFields(span),
     depth,
+    status,
     start_ms: 1000 * start,
   }));
-  return { ...spans[0], id, spans };
+  return { ...spans[0], id, spans, cause: spans.find((span) => span.id === cause) };
 }
+
+const endOf = (span) => span.start_ms + span.duration_ms;
 
 // A scatter plot of start time against duration, on a logarithmic scale. `traces` is newest first.
 function TracePlot({ traces }) {
@@ -67,10 +83,10 @@ function TracePlot({ traces }) {
       </text>
     `,
   );
-  const renderDot = ({ id, service, endpoint, time, duration_ms, error }) => html`
-    <a key=${id} tabindex="-1" href="#/traces/${id}" class=${error ? "error" : ""}>
+  const renderDot = ({ id, service, endpoint, time, duration_ms, status }) => html`
+    <a key=${id} tabindex="-1" href="#/traces/${id}" class=${LOOKS[status]}>
       <title>${service}.${endpoint} ${formatMs(duration_ms)}</title>
-      <circle cx=${x((time - from) / range)} cy=${y(duration_ms)} r=${error ? 4 : 3} />
+      <circle cx=${x((time - from) / range)} cy=${y(duration_ms)} r=${LOOKS[status] ? 4 : 3} />
     </a>
   `;
   return html`
@@ -88,30 +104,45 @@ function TracePlot({ traces }) {
   `;
 }
 
+// A link may filter by a service or a node that no longer exists.
+function including(items = [], name = null) {
+  return !name || items.some((item) => item.name === name) ? items : [...items, { name }];
+}
+
 function Filters() {
   const [query, setFilter] = useFilters();
   const services = useApi("/services");
+  const nodes = useApi("/nodes");
+  const minimum = query.get("min_ms") ?? "";
+  const isListed = DURATIONS.some(([ms]) => ms === minimum);
   return html`
     <div class="bar">
       <${SearchInput}
         class="grow"
         style="max-width:24rem"
         label="Search traces"
-        placeholder="Trace ID, endpoint or attribute"
+        placeholder="ID, span name, error or key=value"
         value=${query.get("text") ?? ""}
         onChange=${(event) => setFilter("text", event.target.value)}
       />
       <${NameSelect}
         label="Service"
         any="All services"
-        items=${services.data}
+        items=${including(services.data, query.get("service"))}
         value=${query.get("service")}
         onChange=${(name) => setFilter("service", name)}
       />
+      <${NameSelect}
+        label="Node"
+        any="All nodes"
+        items=${including(nodes.data, query.get("node"))}
+        value=${query.get("node")}
+        onChange=${(name) => setFilter("node", name)}
+      />
       <${Select}
         aria-label="Duration"
-        options=${DURATIONS}
-        value=${query.get("min_ms") ?? ""}
+        options=${isListed ? DURATIONS : [...DURATIONS, [minimum, `Over ${minimum} ms`]]}
+        value=${minimum}
         onChange=${(ms) => setFilter("min_ms", ms)}
       />
       <label class="row">
@@ -127,6 +158,7 @@ function Filters() {
 }
 
 function TraceRow({ trace }) {
+  const hasFailed = trace.status === "failed";
   const failure = html`
     <span class="error row">
       <${StatusIcon} status="error" />
@@ -140,15 +172,15 @@ function TraceRow({ trace }) {
       <td class="mid soft">${trace.services?.slice(1).join(", ")}</td>
       <td class="mid">
         ${
-          trace.error
+          hasFailed
             ? failure
             : html`
-                <span class="dim">ok</span>
+                <span class="dim" title=${trace.error}>${trace.status}</span>
               `
         }
       </td>
       <td class="n mid">${trace.spans || "–"}</td>
-      <td class="n ${trace.error ? "error" : ""}">${formatMs(trace.duration_ms)}</td>
+      <td class="n ${hasFailed ? "error" : ""}">${formatMs(trace.duration_ms)}</td>
     </tr>
   `;
 }
@@ -203,6 +235,7 @@ function TraceSearch() {
   const seconds = useTimeRange();
   const parameters = new URLSearchParams({
     service: query.get("service") ?? "",
+    on: query.get("node") ?? "",
     text: query.get("text") ?? "",
     failed: Boolean(query.get("errors")),
     slower: query.get("min_ms") / 1000,
@@ -213,9 +246,13 @@ function TraceSearch() {
     <button class="btn" onClick=${reply.retry}>Refresh</button>
     <${TimeRangeSelect} />
   `;
+  // Someone who pastes an ID wants that trace, however old it is.
+  const isId = /^[0-9a-f]{8,32}$/.test(parameters.get("text").trim());
   const renderData = (traces) => html`
     <${Filters} />
-    <${Results} traces=${traces.filter(({ time }) => time >= reply.meta.time - 1000 * seconds)} />
+    <${Results}
+      traces=${traces.filter(({ time }) => isId || time >= reply.meta.time - 1000 * seconds)}
+    />
   `;
   return html`
     <${Page}
@@ -234,7 +271,6 @@ function TraceSearch() {
 // path follows the child that ended last, then the last child that ended before that one started.
 function criticalPath(spans) {
   const path = new Set();
-  const endOf = (span) => span.start_ms + span.duration_ms;
   const follow = (span) => {
     path.add(span.id);
     let end = endOf(span);
@@ -258,47 +294,95 @@ function labelStyle(left, width, isColored) {
   return { right: `${100 - left - width}%`, fontWeight: 600, color };
 }
 
-function SpanRow({ span, total, isCritical, isSelected, onSelect }) {
+// `hidden` lists the span's descendants if it is collapsed. `onToggle` is absent for a leaf.
+function SpanRow({ span, total, isCritical, isSelected, hidden, onSelect, onToggle }) {
   const left = (span.start_ms / total) * 100;
   const width = Math.min(100 - left, (span.duration_ms / total) * 100);
-  const emphasis = span.error ? "error" : isCritical ? "crit" : "";
-  return html`
-    <button class="sp" aria-pressed=${isSelected} onClick=${onSelect}>
-      <span class="nm">
-        ${Array.from(
-          { length: span.depth },
-          () => html`
-            <i />
-          `,
-        )}
-        <span class="truncate grow">
-          <b>${span.service}</b>
-          ${" "}
-          <span class="soft">${span.endpoint}</span>
-          ${" "}
-          <span class="dim">${span.kind}</span>
-        </span>
-        ${
-          span.error &&
-          html`
-            <${StatusIcon} status="error" />
-          `
-        }
-      </span>
-      <span class="tr">
-        <span class="ba ${emphasis}" style=${{ left: `${left}%`, width: `${width}%` }} />
-        <span class="du" style=${labelStyle(left, width, emphasis)}>
-          ${formatMs(span.duration_ms)}
-        </span>
-      </span>
+  const emphasis = LOOKS[span.status] ?? (isCritical ? "crit" : "");
+  const icon = hidden?.some(({ status }) => status === "failed") ? "error" : LOOKS[span.status];
+  const indent = `calc(${Math.min(span.depth, INDENT_MAX)} * var(--indent))`;
+  // As in a tree view, the left arrow collapses a span and the right arrow expands it.
+  const onKeyDown = (event) => {
+    const row = event.currentTarget;
+    const neighbors = { ArrowUp: row.previousElementSibling, ArrowDown: row.nextElementSibling };
+    if (event.key === (hidden ? "ArrowRight" : "ArrowLeft")) onToggle?.();
+    else if (event.key in neighbors) neighbors[event.key]?.querySelector(".sp")?.focus();
+    else return;
+    event.preventDefault();
+  };
+  const toggle = html`
+    <button
+      class="fold"
+      style=${{ left: indent }}
+      aria-expanded=${!hidden}
+      aria-label="Children of ${span.kind} ${span.name}"
+      onClick=${onToggle}
+    >
+      <svg class="icon" viewBox="0 0 12 12" aria-hidden="true">
+        <path d="M4.5 2.5L8 6 4.5 9.5" />
+      </svg>
     </button>
+  `;
+  return html`
+    <div class="span-row" onKeyDown=${onKeyDown}>
+      ${onToggle && toggle}
+      <button class="sp" aria-pressed=${isSelected} onClick=${onSelect}>
+        <span class="nm">
+          <i style=${{ width: indent }} />
+          <span class="truncate grow">
+            <b>${span.service}</b>
+            ${" "}
+            <span class="soft">${span.endpoint}</span>
+            ${" "}
+            <span class="dim">
+              ${span.kind}${!["ok", "failed"].includes(span.status) && `, ${span.status}`}
+            </span>
+          </span>
+          ${
+            hidden &&
+            html`
+              <span class="dim">+${hidden.length}</span>
+            `
+          }
+          ${
+            icon &&
+            html`
+              <${StatusIcon} status=${icon} />
+            `
+          }
+        </span>
+        <span class="tr">
+          <span class="ba ${emphasis}" style=${{ left: `${left}%`, width: `${width}%` }} />
+          <span class="du" style=${labelStyle(left, width, emphasis)}>
+            ${formatMs(span.duration_ms)}
+          </span>
+        </span>
+      </button>
+    </div>
+  `;
+}
+
+function Traceback({ span }) {
+  // Start at the end, which has the innermost frame and the exception.
+  const ref = useRef();
+  useLayoutEffect(() => {
+    ref.current.scrollTop = ref.current.scrollHeight;
+  }, [span.id]);
+  return html`
+    <section class="sec">
+      <h2>Traceback of ${span.name} on ${span.node}</h2>
+      <pre ref=${ref} class="code wrap break traceback" tabindex="0">${span.traceback}</pre>
+    </section>
   `;
 }
 
 function SpanDetail({ span }) {
   const error = html`
-    <dt>Error</dt>
-    <dd class="error">${span.error}</dd>
+    <dt>${span.rejected ? "Rejection" : "Error"}</dt>
+    <dd>
+      <div class=${LOOKS[span.status]}>${span.error}</div>
+      <div class="dim">${STATUS_NOTES[span.status]}</div>
+    </dd>
   `;
   const attributes = Object.entries(span.fields ?? {}).map(
     ([name, value]) => html`
@@ -312,6 +396,8 @@ function SpanDetail({ span }) {
       <dl class="kv">
         <dt>Node</dt>
         <dd><${NodeLink} name=${span.node} /></dd>
+        <dt>Span ID</dt>
+        <dd class="mono">${span.id}</dd>
         <dt>Start offset</dt>
         <dd>${formatMs(span.start_ms)}</dd>
         <dt>Duration</dt>
@@ -349,51 +435,92 @@ function TraceLogs({ trace }) {
   `;
 }
 
-function Waterfall({ trace }) {
-  const [selectedId, setSelectedId] = useState(null);
-  const { spans, duration_ms: total } = trace;
-  const path = criticalPath(spans);
-  const [cause] = spans.filter(({ error }) => error).sort((a, b) => b.depth - a.depth);
-  const [slowest] = spans
+function headlineOf({ spans, cause, status, duration_ms }, path) {
+  const took = formatMs(duration_ms);
+  if (cause) {
+    const failure = `${cause.name} failed on ${cause.node}`;
+    return status === "failed"
+      ? `Failed after ${took}: ${failure}`
+      : `${OUTCOMES[status]} ${took}, but ${failure}`;
+  }
+  if (status !== "ok") return `${OUTCOMES[status]} ${took}`;
+  if (spans.some((span) => span.status === "retried")) return `Completed in ${took} after a retry`;
+  const [slowest = spans[0]] = spans
     .filter(({ id }) => path.has(id) && !spans.some((child) => child.parent === id))
     .sort((a, b) => b.duration_ms - a.duration_ms);
-  const selected = spans.find(({ id }) => id === (selectedId ?? cause?.id)) ?? spans[0];
-  const headline = cause
-    ? `Failed after ${formatMs(total)}: ${cause.service}.${cause.endpoint} failed on ${cause.node}`
-    : `Completed in ${formatMs(total)}, most of it in ${slowest?.service}`;
+  return `Completed in ${took}, most of it in ${slowest.service}`;
+}
+
+// Returns the spans that are visible, each with its descendants if it is collapsed.
+function visibleRows(spans, collapsed) {
+  const rows = [];
+  for (const [index, span] of spans.entries()) {
+    const last = rows.at(-1);
+    const hasChildren = spans[index + 1]?.depth > span.depth;
+    if (last?.hidden && span.depth > last.span.depth) last.hidden.push(span);
+    else rows.push({ span, hasChildren, hidden: collapsed.has(span.id) ? [] : null });
+  }
+  return rows;
+}
+
+function Waterfall({ trace }) {
+  const [selectedId, setSelectedId] = useState(null);
+  const [collapsed, setCollapsed] = useState(new Set());
+  const { spans, cause } = trace;
+  // An event handler may end long after the root span.
+  const total = Math.max(...spans.map(endOf)) || 1;
+  const path = criticalPath(spans);
+  const selected = spans.find(({ id }) => id === selectedId) ?? cause ?? spans[0];
+  const toggle = (id) => {
+    const next = new Set(collapsed);
+    if (!next.delete(id)) next.add(id);
+    setCollapsed(next);
+  };
+  const message = (cause ?? trace).error;
   const error = html`
-    Error:${" "}
-    <b>${trace.error}</b>
+    ${cause ? "Error:" : "Response:"}${" "}
+    <b>${message}</b>
   `;
   const axis = [0, 0.25, 0.5, 0.75].map(
     (share) => html`
       <span>${share ? formatMs(total * share) : "0"}</span>
     `,
   );
-  const renderSpan = (span) => html`
+  const renderSpan = ({ span, hasChildren, hidden }) => html`
     <${SpanRow}
       key=${span.id}
       span=${span}
       total=${total}
       isCritical=${path.has(span.id)}
       isSelected=${span === selected}
+      hidden=${hidden}
       onSelect=${() => setSelectedId(span.id)}
+      onToggle=${hasChildren ? () => toggle(span.id) : null}
     />
   `;
   return html`
-    <p class="headline" style="font-size:1.25rem">${headline}</p>
-    <p class="soft" style="margin-bottom:1rem">
+    <p class="headline" style="font-size:1.25rem">${headlineOf(trace, path)}</p>
+    <p class="soft break" style="margin-bottom:1rem">
       ${formatTime(trace.time, true)}, ${formatAge(trace.time)}. ${spans.length} spans.
-      ${trace.error && error}
+      ${(cause || trace.rejected) && error}
     </p>
     <div class="waterfall">
       <div class="ax">
         <span>Span</span>
         <div>${axis}</div>
       </div>
-      ${spans.map(renderSpan)}
+      ${visibleRows(spans, collapsed).map(renderSpan)}
     </div>
-    <p class="dim" style="margin:.5rem 0 1.5rem">The critical path is highlighted.</p>
+    <p class="dim" style="margin:.5rem 0 1.5rem">
+      The critical path is highlighted. The arrow keys move between spans, and collapse or expand
+      them.
+    </p>
+    ${
+      selected.traceback &&
+      html`
+        <${Traceback} span=${selected} />
+      `
+    }
     <div class="half">
       <${SpanDetail} span=${selected} />
       <${TraceLogs} trace=${trace} />

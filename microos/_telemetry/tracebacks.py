@@ -1,0 +1,106 @@
+"""Formats the tracebacks of failed spans.
+
+`traceback.format_exception` takes up to a millisecond, which is too slow to run for every request
+of an error storm. A storm repeats the same few stacks, however, so each stack is formatted once,
+and the spans share the resulting string. No frame outlives the call, and locals are never read.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import lru_cache
+from itertools import dropwhile
+from traceback import StackSummary, walk_tb
+
+from microos._base import limits
+from microos._base.exceptions import is_microos_module, redact_pydantic_input
+from microos._telemetry.log_record import safe_str
+from microos.errors import MicroosError
+
+EXCEPTIONS_SHOWN = 8
+"""A longer chain or a larger group loses the exceptions in its middle."""
+
+EXCEPTIONS_VISITED = 100
+FRAMES_MAX = 100
+
+CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
+CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
+OMITTED = "\n[more exceptions omitted]\n"
+
+_Frame = tuple[str, int, str]
+"""A file name, a line number and a function name."""
+
+
+def capture_traceback(error: BaseException) -> tuple[str, ...]:
+    """Return the parts of a traceback, which together are at most `TRACEBACK_LENGTH` long.
+
+    The parts alternate between a stack and other text. Each exception of a chain or a group gets an
+    equal share of the limit, and loses its outermost frames first. The result is empty for a
+    microos error that never passed through application code.
+    """
+    linked = _flatten(error, "", set())
+    if len(linked) > EXCEPTIONS_SHOWN:
+        half = EXCEPTIONS_SHOWN // 2
+        heading, each = linked[-half]
+        linked[half : 1 - half] = [(OMITTED + heading, each)]
+    parts: list[str] = []
+    for heading, each in linked:
+        frames = _application_frames(each)
+        if not frames and len(linked) == 1 and isinstance(each, MicroosError):
+            return ()
+        room = limits.TRACEBACK_LENGTH // len(linked) - len(heading)
+        message = _message(each)[: min(room // 2, limits.SPAN_TEXT_MAX)] + "\n"
+        # Round down, so that messages of different lengths share a cache entry.
+        parts += heading, _format_stack(frames, (room - len(message)) // 128 * 128), message
+    return tuple(parts)
+
+
+def _flatten(error: BaseException, heading: str, seen: set[int]) -> list[tuple[str, BaseException]]:
+    """List an exception's causes, itself and its group members, each with its heading."""
+    if id(error) in seen or len(seen) >= EXCEPTIONS_VISITED:
+        return []
+    seen.add(id(error))
+    earlier, link = error.__cause__, CAUSE
+    if earlier is None and not error.__suppress_context__:
+        earlier, link = error.__context__, CONTEXT
+    linked = [] if earlier is None else _flatten(earlier, heading, seen)
+    linked.append((link if linked else heading, error))
+    if isinstance(error, BaseExceptionGroup):
+        for number, member in enumerate(error.exceptions[:EXCEPTIONS_VISITED], 1):
+            title = f"\nException {number} of {len(error.exceptions)} in the group:\n\n"
+            linked += _flatten(member, title, seen)
+    return linked
+
+
+def _application_frames(error: BaseException) -> tuple[_Frame, ...]:
+    """Return the innermost frames, without those through which microos called the application."""
+    stack = dropwhile(
+        lambda entry: is_microos_module(str(entry[0].f_globals.get("__name__"))),
+        walk_tb(error.__traceback__),
+    )
+    return tuple(
+        (frame.f_code.co_filename, line, frame.f_code.co_name)
+        for frame, line in deque(stack, FRAMES_MAX)
+    )
+
+
+def _message(error: BaseException) -> str:
+    notes = getattr(error, "__notes__", None)
+    lines = [f"{type(error).__name__}: {safe_str(error)}"]
+    lines += map(safe_str, notes[:EXCEPTIONS_SHOWN] if isinstance(notes, list) else ())
+    return redact_pydantic_input("\n".join(lines))
+
+
+@lru_cache(maxsize=256)
+def _format_stack(frames: tuple[_Frame, ...], length: int) -> str:
+    """Format as many of the innermost frames as fit into `length` characters."""
+    if not frames:
+        return ""
+    title = "Traceback (most recent call last):\n"
+    entries = StackSummary.from_list([(*frame, None) for frame in frames]).format()
+    text = safe_str("".join(entries))
+    if len(title) + len(text) > length or len(frames) == FRAMES_MAX:
+        title += "  [outer frames omitted]\n"
+        text = text[len(title) - length :]
+        text = text[max(0, text.find('  File "')) :]
+    return title + text
