@@ -787,6 +787,7 @@ class Traces:
         self,
         *,
         service: str = ...,
+        node: str = ...,
         text: str = ...,
         failed: bool = ...,
         slower: float = ...,

@@ -660,7 +660,7 @@ class TraceSettings(Section, frozen=True, kw_only=True):
 
     rate: _Count = 2
     """The maximum number of traces that a node stores per second, after an initial burst of ten.
-    Each trace occupies about 2 KB. Use 0 to disable trace storage.
+    Each trace occupies about 2 KB, plus its tracebacks. Use 0 to disable trace storage.
     """
 
     ttl: _Seconds = 3600.0

@@ -38,7 +38,7 @@ def capture_traceback(error: BaseException) -> tuple[str, ...]:
     equal share of the limit, and loses its outermost frames first. The result is empty for a
     microos error that never passed through application code.
     """
-    linked = _flatten(error, "", set())
+    linked = _flatten(error, "", [])
     if len(linked) > EXCEPTIONS_SHOWN:
         half = EXCEPTIONS_SHOWN // 2
         heading, each = linked[-half]
@@ -55,11 +55,13 @@ def capture_traceback(error: BaseException) -> tuple[str, ...]:
     return tuple(parts)
 
 
-def _flatten(error: BaseException, heading: str, seen: set[int]) -> list[tuple[str, BaseException]]:
+def _flatten(
+    error: BaseException, heading: str, seen: list[BaseException]
+) -> list[tuple[str, BaseException]]:
     """List an exception's causes, itself and its group members, each with its heading."""
-    if id(error) in seen or len(seen) >= EXCEPTIONS_VISITED:
+    if len(seen) >= EXCEPTIONS_VISITED or any(each is error for each in seen):
         return []
-    seen.add(id(error))
+    seen.append(error)
     earlier, link = error.__cause__, CAUSE
     if earlier is None and not error.__suppress_context__:
         earlier, link = error.__context__, CONTEXT
@@ -91,7 +93,7 @@ def _message(error: BaseException) -> str:
     return redact_pydantic_input("\n".join(lines))
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=256)  # det: the result depends only on the arguments and the source code
 def _format_stack(frames: tuple[_Frame, ...], length: int) -> str:
     """Format as many of the innermost frames as fit into `length` characters."""
     if not frames:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import Token
-from functools import lru_cache
 from typing import Any
 
 from microos._base import limits
@@ -136,15 +135,18 @@ def _redact(text: object) -> str:
 
 def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:
     return SpanContext(
-        int(trace_id, 16), int(span_id, 16), False, TraceFlags(flags), _parse_state(state)
+        int(trace_id, 16),
+        int(span_id, 16),
+        False,
+        TraceFlags(flags),
+        _parse_state(state) if state else None,
     )
 
 
-@lru_cache(maxsize=64)
 def _parse_state(header: str) -> TraceState:
     """Parse a `tracestate` header. OpenTelemetry would drop all of it because of a repeated key."""
     entries: dict[str, str] = {}
-    for entry in filter(None, header.split(",")):
+    for entry in header.split(","):
         key, _, value = entry.partition("=")
         entries.setdefault(key, value)
     return TraceState(list(entries.items()))

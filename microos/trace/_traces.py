@@ -179,8 +179,7 @@ class Traces(Handle):
         """Maps the IDs of traces that this node must store to the time at which to store them."""
         self._sent: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
-        self._unacknowledged: dict[str, list[Span]] = {}
-        """This node's retained spans, until the node that will store them has acknowledged them."""
+        self._outbox = _TraceOutbox(kernel, self._owners_of)
         self._is_leaving = False
         self._exporters: Sequence[TraceExporter] = ()
         """Exporters that receive every trace that this node stores."""
@@ -442,7 +441,7 @@ class Traces(Handle):
                 if not has_index and self._is_in_ring():
                     await self._backfill_index()
                     has_index = True
-                self._send_to_owners()
+                self._outbox.send()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
                 for begin in range(0, len(due), BATCH_SIZE):
@@ -460,60 +459,10 @@ class Traces(Handle):
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
         return [owner.node_id for owner in row if owner.node_id in alive]
 
-    def _take_retained(self) -> None:
-        """Move the recorder's retained traces to `_unacknowledged`, as far as there is room."""
-        waiting = self._unacknowledged
-        for id in list(self._recorder.retained):
-            if id in waiting or len(waiting) < limits.TRACES_WAITING:
-                spans = self._recorder.take_retained(id)
-                waiting[id] = _trim_spans(_merge_spans(waiting.get(id, ()), spans))
-
-    def _batches(
-        self, traces: dict[str, list[Span]], excluded: Collection[NodeId] = ()
-    ) -> Iterator[tuple[NodeId, dict[str, list[Span]]]]:
-        """Group traces by the node that will store them, in batches that fit into one call."""
-        by_owner: dict[NodeId, list[str]] = {}
-        for id in traces:
-            if owners := [owner for owner in self._owners_of(id) if owner not in excluded]:
-                by_owner.setdefault(owners[0], []).append(id)
-        size = limits.RPC_BODY_MAX // limits.KV_VALUE_MAX - 1
-        for node_id, ids in by_owner.items():
-            for begin in range(0, len(ids), size):
-                yield node_id, {id: traces[id] for id in ids[begin : begin + size]}
-
-    def _send_to_owners(self) -> None:
-        """Send each retained trace to its first replica owner, which will store it."""
-        self._take_retained()
-        deadline = self._clock.now() + TIMEOUT
-        for node_id, traces in list(self._batches(self._unacknowledged)):
-            done = partial(self._on_sent, traces)
-            self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
-
-    def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
-        if not isinstance(outcome, MicroosError):
-            for id, spans in traces.items():
-                if self._unacknowledged.get(id) is spans:
-                    del self._unacknowledged[id]
-
     async def _leave(self) -> None:
         """Hand all traces that aren't stored yet to other replica owners before the node leaves."""
         self._is_leaving = True
-        self._take_retained()
-        traces = {
-            id: _trim_spans(_merge_spans(self._unacknowledged.get(id, ()), self._sent.get(id, ())))
-            for id in self._unacknowledged | self._sent
-        }
-        excluded = {self._kernel.node_id}
-        with self._kernel.quorum_probe.until_cluster_gone():
-            while batch := next(self._batches(traces, excluded), None):
-                node_id, sent = batch
-                try:
-                    deadline = self._clock.now() + TIMEOUT
-                    await self._kernel.calls.attempt(node_id, KEEP, encode(sent), deadline)
-                except MicroosError:
-                    excluded.add(node_id)  # It may be leaving too.
-                else:
-                    traces = {id: spans for id, spans in traces.items() if id not in sent}
+        await self._outbox.hand_over(self._sent)
 
     def _handle_store(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         for id, spans in _decode_keep(body).items():
@@ -586,6 +535,73 @@ class Traces(Handle):
     def _handle_index(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         self._index.add(_decode_digest(body), self._clock.wall() - self._ttl)
         return b""
+
+
+class _TraceOutbox:
+    """Holds a node's retained spans until the node that will store them has acknowledged them.
+
+    Args:
+        owners_of: Returns the live replica owners of a trace.
+    """
+
+    def __init__(self, kernel: Kernel, owners_of: Callable[[str], list[NodeId]]) -> None:
+        self._kernel = kernel
+        self._owners_of = owners_of
+        self._unacknowledged: dict[str, list[Span]] = {}
+
+    def _take_retained(self) -> None:
+        """Move the recorder's retained traces to `_unacknowledged`, as far as there is room."""
+        waiting = self._unacknowledged
+        for id in list(self._kernel.telemetry.recorder.retained):
+            if id in waiting or len(waiting) < limits.TRACES_WAITING:
+                spans = self._kernel.telemetry.recorder.take_retained(id)
+                waiting[id] = _trim_spans(_merge_spans(waiting.get(id, ()), spans))
+
+    def _batches(
+        self, traces: dict[str, list[Span]], excluded: Collection[NodeId] = ()
+    ) -> Iterator[tuple[NodeId, dict[str, list[Span]]]]:
+        """Group traces by the node that will store them, in batches that fit into one call."""
+        by_owner: dict[NodeId, list[str]] = {}
+        for id in traces:
+            if owners := [owner for owner in self._owners_of(id) if owner not in excluded]:
+                by_owner.setdefault(owners[0], []).append(id)
+        size = limits.RPC_BODY_MAX // limits.KV_VALUE_MAX - 1
+        for node_id, ids in by_owner.items():
+            for begin in range(0, len(ids), size):
+                yield node_id, {id: traces[id] for id in ids[begin : begin + size]}
+
+    def send(self) -> None:
+        """Send each retained trace to its first replica owner, which will store it."""
+        self._take_retained()
+        deadline = self._kernel.runtime.clock.now() + TIMEOUT
+        for node_id, traces in list(self._batches(self._unacknowledged)):
+            done = partial(self._on_sent, traces)
+            self._kernel.calls.post(node_id, KEEP, encode(traces), deadline, done)
+
+    def _on_sent(self, traces: dict[str, list[Span]], outcome: Outcome) -> None:
+        if not isinstance(outcome, MicroosError):
+            for id, spans in traces.items():
+                if self._unacknowledged.get(id) is spans:
+                    del self._unacknowledged[id]
+
+    async def hand_over(self, others: dict[str, list[Span]]) -> None:
+        """Send everything, along with the spans that this node received, to other owners."""
+        self._take_retained()
+        traces = {
+            id: _trim_spans(_merge_spans(self._unacknowledged.get(id, ()), others.get(id, ())))
+            for id in self._unacknowledged | others
+        }
+        excluded = {self._kernel.node_id}
+        with self._kernel.quorum_probe.until_cluster_gone():
+            while batch := next(self._batches(traces, excluded), None):
+                node_id, sent = batch
+                try:
+                    deadline = self._kernel.runtime.clock.now() + TIMEOUT
+                    await self._kernel.calls.attempt(node_id, KEEP, encode(sent), deadline)
+                except MicroosError:
+                    excluded.add(node_id)  # It may be leaving too.
+                else:
+                    traces = {id: spans for id, spans in traces.items() if id not in sent}
 
 
 def _merge_spans(stored: Iterable[Span], found: Iterable[Span]) -> list[Span]:

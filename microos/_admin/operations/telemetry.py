@@ -241,7 +241,7 @@ async def search_traces(
     node: Node,
     *,
     service: ServiceName = "",
-    on: Annotated[str, CliSyntax(metavar="NODE")] = "",
+    on: Annotated[str, CliSyntax(metavar="NODE"), NODE_ID] = "",
     text: str = "",
     failed: bool = False,
     slower: Annotated[float, Meta(ge=0.0)] = 0.0,
@@ -257,7 +257,7 @@ async def search_traces(
 
     Args:
         service: Show only traces that involve this service.
-        on: Show only traces that involve the node with this name.
+        on: Show only traces that involve this node.
         text: Show only traces with this string in any span's name, error or attributes. Also
             accepts key=value, a trace ID or its prefix, a span ID, or an event ID.
         failed: Show only traces with a failed span, not counting rejections and calls that
@@ -271,6 +271,8 @@ async def search_traces(
         microos traces --service orders --slower 500ms
         microos traces --text order=o-4711
     """
+    # Any other name is passed on, because the traces of a node outlive it.
+    on = next((member.name for member in node.members() if member.node_id == on), on)
     return await node.trace.search(
         service=service,
         node=on,
@@ -331,7 +333,7 @@ def _show_tracebacks(spans: list[Any], cause: str) -> Output:
     show=_show_trace,
 )
 async def read_trace(node: Node, id: Annotated[str, TRACE_ID], *, timeout: float) -> TraceTree:
-    """Show the spans of one trace, across all nodes, and the tracebacks of those that failed.
+    """Show the spans and tracebacks of one trace.
 
     Trace IDs appear in the output of `microos traces`, in log lines and in the console. You can
     abbreviate an ID to a unique prefix of at least four digits. The exit code is 1 if the trace
