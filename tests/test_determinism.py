@@ -67,6 +67,7 @@ EXEMPT = {
     ),
     "_telemetry/span_recorder.py": ("*", "spans in applications without a node"),
     "_telemetry/background_sender.py": ("*", "real threads"),
+    "_telemetry/tracebacks.py": ("_format_stack", "caches formatted source lines"),
     "auth/_oidc_discovery.py": ("*", "a real provider, in threads; simulations replace `discover`"),
     "auth/_new_secret.py": ("*", "called by applications, never by a node"),
     "_telemetry/process_metrics.py": ("*", "statistics of the real process"),

@@ -93,7 +93,7 @@ def _message(error: BaseException) -> str:
     return redact_pydantic_input("\n".join(lines))
 
 
-@lru_cache(maxsize=256)  # det: the result depends only on the arguments and the source code
+@lru_cache(maxsize=256)
 def _format_stack(frames: tuple[_Frame, ...], length: int) -> str:
     """Format as many of the innermost frames as fit into `length` characters."""
     if not frames:
