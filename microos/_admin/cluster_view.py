@@ -6,20 +6,23 @@ result. Aggregation takes time proportional to the cluster size, so it runs in a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Literal
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct, field
 
+from microos.errors import MicroosError
+
 if TYPE_CHECKING:
     from microos._admin.registry import AdminCaller
     from microos._node.node import Node
     from microos.discovery._discovery import Instance
     from microos.gossip.members import GossipMember
-    from microos.metrics._traffic import CallSeries, CallStatistics, NodeTraffic, TrafficHistory
+    from microos.metrics._traffic import CallSeries, NodeTraffic, TrafficHistory
     from microos.monitor._checks import CheckResult
+    from microos.monitor._findings import Finding
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The length, in seconds, of the time window that statistics and charts cover."""
@@ -28,13 +31,6 @@ HealthLevel = Literal["ok", "warn", "error"]
 
 MAX_AGE = 1.0
 """Seconds for which the other nodes' reports are cached and shared between requests."""
-
-MIN_CALLS, MAX_ERROR_RATE = 20, 0.01
-"""A service is considered failing when its recent error rate reaches `MAX_ERROR_RATE`.
-
-If the service received fewer than `MIN_CALLS` calls, the problem is reported as a warning instead
-of an error.
-"""
 
 
 class CallRates(Struct):
@@ -110,12 +106,6 @@ class TrafficSummary:
             CallEdge(*rates_of(calls), *ends) for ends, calls in traffic.group_by(edge).items()
         ]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
-        self.failing: dict[str, CallStatistics] = {}
-        """Recent call statistics for each service that is currently failing."""
-        for name, series in self.services.items():
-            recent = series.recent
-            if recent.errors and recent.errors >= MAX_ERROR_RATE * recent.count:
-                self.failing[name] = recent
         groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
         for series in (series for group in groups for series in group.values()):
             # Precompute the cached total in this worker thread, to avoid blocking the event loop.
@@ -155,6 +145,7 @@ class ClusterView:
     """A snapshot of the members and services. Use `with_traffic` to include call statistics."""
 
     traffic: TrafficSummary
+    findings: list[Finding]
     last_reports: Mapping[str, NodeTraffic]
     """The last report from each member, including those that are now unresponsive."""
 
@@ -175,12 +166,33 @@ class ClusterView:
 
     @classmethod
     async def with_traffic(cls, caller: AdminCaller, period: int) -> ClusterView:
-        """Return a view with `traffic`, and record the unresponsive nodes in `caller.missing`."""
+        """Return a view with `traffic` and `findings`, and set `caller.missing`."""
+        import trio
+
         # The reports may come from the cache, which another caller has filled.
         caller.access.require_scope("history", "microos:node:read")
         view = cls(caller.node, period)
         cache = _caches.get(view.node) or _caches.setdefault(view.node, _TrafficCache())
-        view.traffic = await cache.get(view, caller)
+        failures: list[MicroosError] = []
+
+        async def read_findings() -> None:
+            view.findings = await current_findings(view.node)
+
+        async def read_traffic() -> None:
+            view.traffic = await cache.get(view, caller)
+
+        async def read(reader: Callable[[], Awaitable[None]]) -> None:
+            try:
+                await reader()
+            except MicroosError as error:  # Callers don't expect an exception group.
+                failures.append(error)
+
+        # Read both concurrently, so that a hung node delays the response only once.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read, read_traffic)
+            nursery.start_soon(read, read_findings)
+        if failures:
+            raise failures[0]
         view.last_reports, caller.missing = cache.last_reports, view.traffic.reports.missing
         return view
 
@@ -193,11 +205,18 @@ class ClusterView:
         """Return when a member entered its current state, in Unix milliseconds."""
         return self.now - milliseconds(self.traffic.reports.clock - member.since)
 
+    def findings_about(self, service: str) -> list[Finding]:
+        """Return the findings about a service, and about the nodes that it runs on."""
+        nodes = (("node", instance.name) for instance in self.services.get(service, ()))
+        subjects = {("service", service), *nodes}
+        return [each for each in self.findings if (each.kind, each.subject) in subjects]
+
     def health(self, service: str) -> HealthLevel:
-        """Return the health of a service, based on its instances and its error rate."""
-        failing = self.traffic.failing.get(service)
+        """Return a service's health. Trouble on a node only degrades the services that it runs."""
         return worst_level(
-            [health_of(self.services[service]), severity(failing) if failing else "ok"]
+            level_of(each) if each.kind == "service" else "warn"
+            for each in self.findings_about(service)
+            if each.kind == "service" or each.level == "critical"
         )
 
 
@@ -220,17 +239,23 @@ def current_members(node: Node) -> list[GossipMember]:
     return sorted(members, key=lambda member: member.name)
 
 
-def health_of(instances: Sequence[Instance]) -> HealthLevel:
-    """Return the health of a service, based only on the state of its instances."""
-    usable = [each for each in instances if each.state == "alive" and each.health != "critical"]
-    if not usable:
-        return "error"
-    is_healthy = len(usable) == len(instances) and all(each.health == "passing" for each in usable)
-    return "ok" if is_healthy else "warn"
+def level_of(finding: Finding) -> HealthLevel:
+    return "error" if finding.level == "critical" else "warn"
 
 
-def severity(failing: CallStatistics) -> HealthLevel:
-    return "error" if failing.count >= MIN_CALLS else "warn"
+async def current_findings(node: Node) -> list[Finding]:
+    """Return the findings for a view, which has already authorized its caller."""
+    from microos.monitor._findings import Finding
+
+    try:
+        with node._kernel.access.exempt():
+            return await node.monitor.findings()
+    except MicroosError as error:  # An untrusted client depends on a member for its findings.
+        problem, now = (
+            f"the cluster's health is unknown: {error}",
+            node._kernel.runtime.clock.wall(),
+        )
+        return [Finding("unknown", "warning", "cluster", "", problem, "ask a member instead", now)]
 
 
 def worst_level(levels: Iterable[HealthLevel]) -> HealthLevel:

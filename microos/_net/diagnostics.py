@@ -146,15 +146,19 @@ class RejectionReporter:
         self._sources: dict[str, float] = {}
         self._exhausted_until = 0.0
         """File descriptor exhaustion isn't reported again before this time."""
-        self.unauthenticated: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
-        """The time, host and kind of the latest handshakes with a wrong secret or label."""
+        self.rejected: deque[tuple[float, str, str]] = deque(maxlen=limits.HANDSHAKES_MAX)
+        """The time, host and kind of the latest handshakes and admission requests that failed."""
 
     def foreign_connection(self, source: Address, what: str) -> None:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
         if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
-            self.unauthenticated.append((self._clock.now(), source.host, what))
+            self.reject(source, what)
         self.foreign(source, what)
+
+    def reject(self, source: Address, what: str) -> None:
+        """Remember that a process was turned away, for the `rejected_join` health check."""
+        self.rejected.append((self._clock.now(), source.host, what))
 
     def foreign(self, source: Address, what: str) -> None:
         """Emit a rate-limited `ForeignTraffic` event for a connection or datagram."""

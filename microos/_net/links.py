@@ -402,7 +402,10 @@ class LinkManager:
                     head = await connection.first_bytes()
                 flags = unpack_first_bytes(head, self.label)
                 if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
-                    reply = link_frame(await self.on_admission(connection))
+                    response = await self.on_admission(connection)
+                    if isinstance(response, Bye):
+                        self.reports.reject(source, response.reason)
+                    reply = link_frame(response)
                 else:
                     self._require_tls(connection, flags)
                 if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_PROBE)):
@@ -462,6 +465,8 @@ class LinkManager:
         if not isinstance(hello, Hello):
             raise RemoteProtocolError(f"expected Hello, got {type(hello).__name__}")
         rejection = self.rejection_reason(hello, connection)
+        if rejection:
+            self.reports.reject(connection.stream.peer, rejection)
         if rejection and rejection not in MUTUAL_REJECTIONS:
             return None, preface + link_frame(Bye(rejection))
         peer = self._peers.get(hello.node_id)

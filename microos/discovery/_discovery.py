@@ -21,7 +21,7 @@ from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread
 from microos._base.iterator import ClosableIterator, Release
-from microos._base.types import Address
+from microos._base.types import Address, NodeId
 from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health, HealthAdvert, health_of
@@ -115,6 +115,8 @@ class InstanceChange(msgspec.Struct, frozen=True):
     """The instance after the change, or None if it was removed."""
     initial: bool = False
     """Whether the instance already existed when the subscription started."""
+    crashed: bool = False
+    """Whether the instance was removed because its process died. Only `history` reports this."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -190,6 +192,20 @@ def changes_between(
             yield InstanceChange("created", i.service, i.name, time, None, i, initial)
         elif old[node] != i:
             yield InstanceChange("changed", i.service, i.name, time, old[node], i)
+
+
+def _has_crashed(
+    removal: InstanceChange,
+    earlier: Mapping[NodeId, tuple[GossipMember, object]],
+    members: Sequence[GossipMember],
+) -> bool:
+    """Return whether an instance's process died or was replaced without shutting down first."""
+    assert removal.before is not None
+    was, _ = earlier[NodeId(removal.before.node)]
+    now = next((member for member in members if member.node_id == was.node_id), None)
+    if now is None or now.state is MemberState.LEFT or health_of(was).phase == "draining":
+        return False
+    return now.state is MemberState.DEAD or now.boot != was.boot
 
 
 _Snapshot = MappingProxyType[str, tuple[Instance, ...]]
@@ -576,7 +592,9 @@ class Discovery(Handle):
         for name in {**before, **snapshot}:
             old, new = before.get(name, ()), snapshot.get(name, ())
             if old is not new:
-                self._history.extend(changes_between(old, new, time))
+                for change in changes_between(old, new, time):
+                    crashed = change.after is None and _has_crashed(change, known, members)
+                    self._history.append(msgspec.structs.replace(change, crashed=crashed))
                 self._watches.notify(name)
                 self._on_change(name, old)
 

@@ -65,6 +65,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """The number of retained dead letters that have been neither retried nor skipped."""
     service: str = ""
     """The service that created the group."""
+    oldest: float = 0.0
+    """When the oldest unhandled event was published, as Unix time, or 0 if there is none."""
 
 
 class _DeadLetterRequest(msgspec.Struct, frozen=True, array_like=True):

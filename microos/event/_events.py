@@ -585,34 +585,45 @@ class Events(Handle):
         groups = self._failures.summarize(await self._failures.first_position())
         known = self._consumer_groups.machine.groups
         self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
-        return [msgspec.structs.replace(each, lag=await self._lag(each.name)) for each in groups]
+        lags = [await self._lag(each.name) for each in groups]
+        return [
+            msgspec.structs.replace(each, lag=lag, oldest=oldest)
+            for each, (lag, oldest) in zip(groups, lags, strict=True)
+        ]
 
     async def _collect_lag(self, timeout: float) -> list[MetricFamily]:
         names = sorted(self._consumer_groups.machine.groups)
-        samples = [Sample((name,), float(await self._lag(name))) for name in names]
+        samples = [Sample((name,), float((await self._lag(name))[0])) for name in names]
         help = f"Events that a consumer group has yet to handle, capped at {LAG_MAX}."
         return [MetricFamily("microos_consumer_lag", "gauge", help, ("group",), samples)]
 
-    async def _lag(self, name: str) -> int:
+    async def _lag(self, name: str) -> tuple[int, float]:
+        """Return a group's lag, and the Unix time of its oldest unhandled event or else 0."""
         group = self._consumer_groups.machine.groups.get(name)
         if group is None:
-            return 0
+            return 0, 0.0
         progress = [partition.progress for partition in group.partitions]
         after = min(until for each in progress for _, until in ((0, each.position), *each.lagging))
         # The offsets of idle partitions are rarely committed, so resume where the last scan ended.
         scanned, patterns, until = self._handled_until.get(name, (None, (), 0))
         if scanned is group and patterns == group.patterns:
             after = max(after, until)
-        lag = sum(event.position <= after for each in progress for event in each.pending)
+        pending = [e.position for each in progress for e in each.pending if e.position <= after]
+        lag = len(pending)
+        first: Sequence[StoredEvent] = ()
+        if pending:
+            first = await anext(_PageIterator(self, group.event_filter(), min(pending) - 1), ())
         is_handled, patterns, unread = group.progress(), group.patterns, 0
         pages = _PageIterator(self, group.event_filter(), after)
         async for page in pages:
-            unread += sum(not is_handled(found.position, found.key) for found in page)
+            unhandled = [found for found in page if not is_handled(found.position, found.key)]
+            unread, first = unread + len(unhandled), first or unhandled
             if not (unread or pages.missing):
                 self._handled_until[name] = group, patterns, pages.position
             if lag + unread >= LAG_MAX:
                 break
-        return min(lag + unread, LAG_MAX)
+        oldest = decode_record(first[0].record).time / 1e6 if first else 0.0
+        return min(lag + unread, LAG_MAX), oldest
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.

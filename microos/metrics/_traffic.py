@@ -280,15 +280,18 @@ class ClusterTraffic:
     Args:
         is_live: If true, include only the most recent 10 to 20 seconds. Otherwise, cover the whole
             period, omitting the current interval until it has been open for 10 seconds.
+        live_points: The number of points to include if `is_live` is true.
 
     Raises:
         RemoteProtocolError: If a report can't be decoded.
     """
 
-    def __init__(self, reports: TrafficHistory, period: int, *, is_live: bool = False) -> None:
+    def __init__(
+        self, reports: TrafficHistory, period: int, *, is_live: bool = False, live_points: int = 2
+    ) -> None:
         length = period // POINTS
         last = int((reports.time - (0.0 if is_live else SAMPLE_INTERVAL)) // length)
-        first = last - (1 if is_live else POINTS - 1)
+        first = last - (live_points if is_live else POINTS) + 1
         self._now, self._length = reports.time, length
         self._numbers = range(first, last + 1)
         self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
@@ -312,6 +315,11 @@ class ClusterTraffic:
         if archive is None:  # An interval that looks idle may belong to callers that have exited.
             pairs = zip(self._seconds, self._calls, strict=True)
             self._seconds = [seconds if calls else 0.0 for seconds, calls in pairs]
+
+    @property
+    def starts(self) -> list[int]:
+        """The Unix time at which each point begins."""
+        return [number * self._length for number in self._numbers]
 
     def _seconds_after(self, started: float) -> list[float]:
         """Return how many seconds of each point lie between `started` and now."""

@@ -20,6 +20,12 @@ OPEN_FILES_THRESHOLD = 0.8
 MEMORY_THRESHOLD = 0.9
 """The fraction of its memory limit or quota that the KV store may use without a warning."""
 
+DISK_STALL = 5.0
+"""Seconds after which a write that hasn't completed counts as a stalled disk."""
+
+DEATH_WINDOW = 60.0
+"""Seconds for which the death of a node is reported if the cluster doesn't depend on that node."""
+
 CLOCK_SKEW_MAX = 0.5
 """The maximum clock skew between nodes that doesn't trigger a warning, in seconds."""
 
@@ -32,6 +38,7 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     remedies = [f"start {format_names(down)}"] if down else []
     remedies += [_disk_remedy(node) for node in voters if not node.advert.writable]
     advice = " and ".join(remedies) or "start the voters that are down"
+    since = max((node.since for node in snapshot.nodes if node.name in down), default=0.0)
     if not own.leader:
         yield Finding(
             "no_leader",
@@ -48,6 +55,7 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "backup --stale FILE` before you stop any other node, because the config now "
                 "exists only on the running nodes"
             ),
+            since if 2 * len(down) >= len(own.voters) else 0.0,
         )
     elif len(own.voters) > 2 and not own.voters_may_fail:
         yield Finding(
@@ -59,6 +67,7 @@ def _check_leader(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "changes, locks and events unavailable"
             + (f", because {format_names(down)} cannot be reached" if down else ""),
             f"{advice}, and don't stop any other voter",
+            since,
         )
 
 
@@ -78,6 +87,7 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"{node.name} is dead but still owns replicas",
                 "restart it or, if it is permanently lost, run "
                 f"`microos ring force-remove {node.name}`",
+                node.since,
             )
         elif node.state == "dead" and node.name in group:
             yield Finding(
@@ -89,6 +99,17 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "restart it, or wait for an observer to replace it (`raft.dead_after`)"
                 if has_observers
                 else f"restart it, or start a new node to replace it: {snapshot.join_command}",
+                node.since,
+            )
+        elif node.state == "dead" and snapshot.time - node.since < DEATH_WINDOW:
+            yield Finding(
+                "node_down",
+                "warning",
+                "node",
+                node.name,
+                f"{node.name} is dead",
+                "it stopped without leaving the cluster; check its log and its host",
+                node.since,
             )
 
 
@@ -173,6 +194,7 @@ def _check_data_loss(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"replicas of {snapshot.loss.slots} of the {SLOTS} slots had stopped",
             "rewrite the missing keys; to prevent this, store important data in a bucket with "
             "`durable=True`, and restart nodes one at a time, waiting until each is ready",
+            snapshot.loss.time,
         )
 
 
@@ -227,6 +249,26 @@ def _check_disks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
+def _check_disk_latency(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    threshold = snapshot.thresholds.slow_disk
+    for node in snapshot.nodes:
+        latency, pending = node.symptoms.sync_latency, node.symptoms.sync_pending
+        is_stalled = pending > max(DISK_STALL, threshold)
+        if is_stalled or latency > threshold:
+            yield Finding(
+                "slow_disk",
+                "critical" if is_stalled else "warning",
+                "node",
+                node.name,
+                f"the disk on {node.name} has stalled: a write has been running for {pending:.0f} s"
+                if is_stalled
+                else f"the disk on {node.name} is slow: an fsync takes {1000 * latency:.0f} ms",
+                "config changes, locks and events wait for the voters' disks; stop whatever "
+                "competes for this one, or move the data directory to an SSD",
+                snapshot.time - pending if is_stalled else 0.0,
+            )
+
+
 def _disk_usage(node: NodeSnapshot) -> tuple[float, float]:
     """Return the free space on a node's disk and the required reserve, both in bytes."""
     if node.usage is None:
@@ -242,15 +284,17 @@ def _disk_remedy(node: NodeSnapshot) -> str:
 
 
 def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    for line in snapshot.logged:
-        yield Finding(
-            "logged_problem",
-            "warning",
-            "node",
-            line.node,
-            f"{line.node} logged: {LogRecord(line.level, line.text, line.fields)}",
-            "run `microos logs --level warning` for details",
-        )
+    for node in snapshot.nodes:
+        for line in node.symptoms.logged:
+            yield Finding(
+                "logged_problem",
+                "warning",
+                "node",
+                node.name,
+                f"{node.name} logged: {LogRecord(line.level, line.text, line.fields)}",
+                "run `microos logs --level warning` for details",
+                line.time - node.ahead,
+            )
 
 
 def _check_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -385,7 +429,7 @@ def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_missing_voters, _check_replication)
-NODE_RULES = (_check_unresponsive, _check_disks, _check_memory)
+NODE_RULES = (_check_unresponsive, _check_disks, _check_disk_latency, _check_memory)
 RISK_RULES = (
     _check_data_loss,
     _check_durable_quota,

@@ -10,20 +10,26 @@ handshakes, so a poll uses the previous results and refreshes them in the backgr
 
 from __future__ import annotations
 
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from math import inf
 
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from microos._security.access import Actor, on_behalf_of
+from microos._telemetry.metric_registry import MetricFamily, Sample
+from microos.errors import MicroosError
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
+from microos.monitor._reachability import ReachabilityReport, current_reports
 from microos.monitor._service_rules import SERVICE_RULES
-from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
+from microos.monitor._snapshot import ClusterSnapshot, HealthSources, settled_nodes, take_snapshot
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,
@@ -38,6 +44,37 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
 
 MAX_AGE = 1.0
 """Seconds for which an evaluation is shared with later requests."""
+
+STALE_AGE = 5.0
+"""Seconds for which it is still returned while the next evaluation is running."""
+
+MEMORY = 300.0
+"""Seconds without an evaluation after which a finding is no longer assumed to be the same one."""
+
+TREND_SPACING = 10.0
+"""Seconds between the snapshots that are kept to show trends."""
+
+REPORT_WAIT = 1.0
+"""Seconds to wait for a node's report, unless the caller chooses."""
+
+SETTLE_TIME = 2.0
+"""The age, in seconds, up to which a node that is still starting delays its evaluations."""
+
+TRANSIENT_CHECKS = (
+    "quorum_at_risk",
+    "under_replicated",
+    "node_not_ready",
+    "node_unresponsive",
+    "few_voters",
+    "voter_placement",
+    "consumer_lag",
+)
+TRANSIENT_TIME = 15.0
+"""Seconds for which a deployment may cause `TRANSIENT_CHECKS` before polls report them."""
+
+PROBED_CHECKS = ("network_path", "network_untested", "no_instance")
+PROBE_INTERVAL, PROBE_INTERVAL_MIN = 120.0, 10.0
+"""Seconds between the probes that polls trigger: normally, and if the network is suspect."""
 
 PROBE_WAIT_FACTOR = 3
 """How much longer to wait for a node's probe results than for its report."""
@@ -54,28 +91,78 @@ class HealthEngine:
 
     def __init__(self, node: HealthSources) -> None:
         self._node = node
+        self._kernel = node._kernel
         self._clock = node._kernel.runtime.clock
         self._lock = trio.Lock()
-        self._evaluated = -inf
+        self._snapshots: deque[ClusterSnapshot] = deque(maxlen=2)
+        """Earlier snapshots, at least `TREND_SPACING` apart."""
+        self._snapshot: ClusterSnapshot | None = None
+        self._started = self._ended = -inf
+        self._probe = _ProbeResults()
+        self._is_probing = False
         self._findings: list[Finding] = []
 
     async def findings(self, timeout: float, *, probe: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
-        async with self._lock:
-            if probe or self._clock.now() - self._evaluated > MAX_AGE:
-                # The result is shared, so it must not depend on the scopes of whoever asked first.
-                with on_behalf_of(Actor(None, kind="exempt")):
-                    snapshot = await take_snapshot(self._node, timeout)
-                    if probe:
-                        missing = [node.name for node in snapshot.nodes if node.usage is None]
-                        wait = PROBE_WAIT_FACTOR * timeout
-                        reports = await self._node.monitor._probe_network(missing, wait)
-                        probed = frozenset(node.name for node in snapshot.nodes)
-                        snapshot = replace(snapshot, reachability=reports, probed=probed)
-                self._publish(snapshot)
-            return list(self._findings)
+        asked = self._clock.now()
+        # Results are shared, so they must not depend on the scopes of whoever asked first.
+        with on_behalf_of(Actor(None, kind="exempt")):
+            # While a hung node holds up an evaluation, other polls get the previous result.
+            if probe or not (self._lock.locked() and asked - self._ended < STALE_AGE):
+                async with self._lock:
+                    if self._started <= asked if probe else asked - self._ended > MAX_AGE:
+                        await self._evaluate(timeout)
+            assert self._snapshot is not None
+            if probe:
+                await self._probe_network(self._snapshot, timeout)
+                return list(self._findings)
+            if not self._is_probing and self._is_probe_due(self._snapshot):
+                self._is_probing = self._kernel.tasks.spawn(self._probe_in_background)
+        return without_transients(self._findings, self._snapshot)
 
-    def _publish(self, snapshot: ClusterSnapshot) -> None:
+    async def metrics(self) -> list[MetricFamily]:
+        """Return the findings as the metric `microos_health_findings`."""
+        findings = await self.findings(REPORT_WAIT, probe=False)
+        counts = Counter((each.check, each.subject, each.level) for each in findings)
+        return [
+            MetricFamily(
+                "microos_health_findings",
+                "gauge",
+                "Current problems, as reported by `microos doctor`.",
+                ("check", "subject", "level"),
+                [Sample(labels, float(count)) for labels, count in counts.items()],
+            )
+        ]
+
+    async def _evaluate(self, timeout: float) -> None:
+        await self._settle()
+        started, now = self._clock.now(), self._clock.wall()
+        recent = [each for each in self._snapshots if 0 < now - each.time < 4 * TREND_SPACING]
+        snapshot = await take_snapshot(self._node, timeout, recent[0] if recent else None)
+        if not recent or now - recent[-1].time >= TREND_SPACING:
+            self._snapshots.append(snapshot)
+        if started - self._ended > MEMORY:
+            self._findings = []
+        self._snapshot, self._started, self._ended = snapshot, started, self._clock.now()
+        self._diagnose()
+
+    async def _settle(self) -> None:
+        """Let a node that has only just started join the ring, which takes it a moment."""
+        while self._kernel.transport.links.me().age < SETTLE_TIME:
+            with suppress(MicroosError):
+                if (
+                    self._node.statistics().ready
+                    and not self._node.kv.statistics().under_replicated
+                ):
+                    return
+            await self._clock.sleep_until(self._clock.now() + SETTLE_TIME / 40)
+
+    def _diagnose(self) -> None:
+        assert self._snapshot is not None
+        snapshot, probe = self._snapshot, self._probe
+        if self._clock.now() - probe.started < 2 * PROBE_INTERVAL:
+            reports = current_reports(probe.reports, self._kernel.members.all())
+            snapshot = replace(snapshot, reachability=reports, probed=probe.asked)
         known = {(each.check, each.subject): each.since for each in self._findings}
         self._findings = [
             replace(
@@ -85,4 +172,68 @@ class HealthEngine:
             )
             for each in diagnose(snapshot)
         ]
-        self._evaluated = self._clock.now()
+
+    def _is_probe_due(self, snapshot: ClusterSnapshot) -> bool:
+        """Probe sooner when a path may have just broken, or to notice that one was repaired."""
+        is_suspicious = _network_symptoms(snapshot) != self._probe.symptoms or any(
+            finding.check in PROBED_CHECKS for finding in self._findings
+        )
+        age = self._clock.now() - self._probe.started
+        return age > (PROBE_INTERVAL_MIN if is_suspicious else PROBE_INTERVAL)
+
+    async def _probe_in_background(self) -> None:
+        assert self._snapshot is not None
+        try:
+            await self._probe_network(self._snapshot, REPORT_WAIT)
+        finally:
+            self._is_probing = False
+
+    async def _probe_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
+        started, reports = self._clock.now(), {}
+        unreached = [node.name for node in snapshot.nodes if node.usage is None]
+        with suppress(MicroosError):  # The nodes are reported as untested.
+            reports = await self._node.monitor._probe_network(
+                unreached, PROBE_WAIT_FACTOR * timeout
+            )
+        # A node that has begun to leave in the meantime wasn't expected to respond.
+        settled = settled_nodes(self._kernel)
+        asked = frozenset(node.name for node in snapshot.nodes if node.node_id in settled)
+        if started >= self._probe.started:
+            self._probe = _ProbeResults(started, reports, asked, _network_symptoms(snapshot))
+            self._diagnose()
+
+
+class _ProbeResults(Struct, frozen=True):
+    started: float = -inf
+    reports: dict[str, ReachabilityReport] = {}
+    asked: frozenset[str] = frozenset()
+    symptoms: frozenset[str] = frozenset()
+    """The result of `_network_symptoms` when the probe started."""
+
+
+def _network_symptoms(snapshot: ClusterSnapshot) -> frozenset[str]:
+    """Return the names of the nodes that show signs of a broken path."""
+    return frozenset(
+        node.name
+        for node in snapshot.nodes
+        if node.usage is None
+        or node.usage.unheard
+        or node.symptoms.circuits
+        or node.symptoms.is_missing_services
+    )
+
+
+def without_transients(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
+    """Omit what every deployment causes for a few seconds, unless it lasts or a node has died.
+
+    `doctor` does report these, because deployment scripts ask it whether they may proceed.
+    """
+    if not snapshot.changing or any(each.check == "node_down" for each in findings):
+        return list(findings)
+    return [
+        each
+        for each in findings
+        if each.check not in TRANSIENT_CHECKS
+        or each.since < snapshot.time - TRANSIENT_TIME
+        or (each.kind == "node" and each.subject not in snapshot.changing)
+    ]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from microos.monitor._findings import Finding, pluralize
+from microos.event._delegated import GroupInfo
+from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
-LAG_THRESHOLD = 1000
-"""The lag, in events, above which a consumer group is reported as falling behind."""
+CATCH_UP_TIME = 300.0
+"""A group isn't reported while it reduces its backlog fast enough to clear it in these seconds."""
 
 
 def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -51,16 +52,36 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"consumer group {group.name} has no consumers and a lag of "
                 f"{pluralize(group.lag, 'event')}",
                 f"start the consuming service, or run `microos event delete-group {group.name}`",
+                group.oldest,
             )
-        elif group.lag > LAG_THRESHOLD:
+        # Events that are being retried have a finding of their own.
+        elif group.lag > group.failing and group.oldest and _is_falling_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",
                 "warning",
                 "group",
                 group.name,
-                f"consumer group {group.name} has a lag of {group.lag} events",
-                "start more instances of the consuming service",
+                f"consumer group {group.name} is stuck or falling behind: it has a lag of "
+                f"{pluralize(group.lag, 'event')}, and the oldest has waited for "
+                f"{snapshot.time - group.oldest:.0f} s",
+                f"check whether a handler hangs on {format_names(group.consumers)}; if they are "
+                "only slow, start more instances of the consuming service",
+                group.oldest,
             )
+
+
+def _is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
+    """Judge by age and trend, because the size of a harmless lag depends on the throughput."""
+    age = snapshot.time - group.oldest
+    if age < snapshot.thresholds.consumer_delay:
+        return False
+    time, groups = snapshot.earlier_groups
+    before = next((each for each in groups if each.name == group.name and each.lag), None)
+    if before is None:
+        return True
+    # The lag is capped, so a very large backlog shows its progress only in its age.
+    progress = max(1 - group.lag / before.lag, 1 - age / max(time - before.oldest, 1e-3))
+    return progress < (snapshot.time - time) / CATCH_UP_TIME
 
 
 EVENT_RULES = (_check_failing_events, _check_dead_letters, _check_lag)

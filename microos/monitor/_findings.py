@@ -6,6 +6,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from microos._telemetry.metric_registry import MetricFamily
+
 LISTED_NAMES_MAX = 5
 """The number of names that a finding lists before it summarizes the rest as a count."""
 
@@ -62,6 +64,8 @@ class FindingSource(Protocol):
     """The health engine, as seen by `Monitor`, whose queries the engine builds on."""
 
     async def findings(self, timeout: float, *, probe: bool) -> list[Finding]: ...
+
+    async def metrics(self) -> list[MetricFamily]: ...
 
 
 def subject_link(kind: SubjectKind, subject: str) -> FindingLink:

@@ -57,11 +57,17 @@ The request lists the nodes that the caller can't reach, such as clients behind 
 has a link to one of them adds that node's report to its own.
 """
 
+SYMPTOMS = "microos.symptoms"
+"""The internal endpoint that returns a node's `ResourceUsage` and its encoded `Symptoms`."""
+
 FINDINGS = "microos.findings"
 """The gateway endpoint on which a member evaluates the health rules for an untrusted client."""
 
 FORWARD_MARGIN = 0.25
 """Seconds before its own deadline at which a member stops waiting for those nodes."""
+
+DISK_WAIT = 0.25
+"""The write latency, in seconds, above which a node reports its symptoms without using its disk."""
 
 DIAL_BACK_DELAY = 0.5
 """Seconds between a node's first link and its dial-back check, which mustn't slow its startup."""
@@ -211,6 +217,9 @@ class ResourceUsage(msgspec.Struct, frozen=True):
     """The names of members that this node can't communicate with, although other nodes can."""
 
 
+UsageAndSymptoms = tuple[ResourceUsage, bytes]
+
+
 class ClusterUsage(msgspec.Struct, frozen=True):
     """The result of `node.monitor.statistics`.
 
@@ -332,8 +341,12 @@ class Monitor(Handle):
             attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
             redact=lambda body: encode(()),
         )
+        self._symptoms_query = ClusterQuery[UsageAndSymptoms](
+            kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
+        )
         if not kernel.settings.client:
             kernel.gateway.serve(FINDINGS, self._relay_findings)
+            kernel.telemetry.add_cluster_metrics("health", lambda _: self._engine().metrics())
         kernel.transport.links.on_probe = lambda connection: self._prober.serve_probe(connection)
         kernel.members.gossip.on_echo = lambda *echo: self._prober.receive_echo(*echo)
         self._has_peer = False
@@ -623,12 +636,24 @@ class Monitor(Handle):
         return encode(list(self._kernel.access_control.denials.items()))
 
     async def _handle_usage(self, call: IncomingCall) -> bytes:
+        return encode(await self._resource_usage())
+
+    async def _handle_symptoms(self, call: IncomingCall) -> bytes:
+        from microos.monitor._symptoms import collect_symptoms
+
+        symptoms = collect_symptoms(self._kernel, self._router)
+        # Asking a slow disk for its free space would make the whole node look unresponsive.
+        is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
+        usage = await self._resource_usage(reads_disk=not is_slow)
+        return encode((msgspec.structs.replace(usage, handlers=[]), encode(symptoms)))
+
+    async def _resource_usage(self, *, reads_disk: bool = True) -> ResourceUsage:
         kernel, free, size = self._kernel, 0.0, 0.0
-        if kernel.settings.data_dir is not None:
+        if reads_disk and kernel.settings.data_dir is not None:
             with suppress(OSError):
                 free, size = await kernel.runtime.disk.space()
         families = [*process.collect(), *kernel.telemetry.metrics.collect(has_sources=False)]
-        usage = msgspec.structs.replace(
+        return msgspec.structs.replace(
             _usage(self._name, {family.name: family for family in families}),
             disk_free=free,
             disk_size=size,
@@ -637,7 +662,6 @@ class Monitor(Handle):
             reason=kernel.readiness.reason(),
             unheard=self._unheard(),
         )
-        return encode(usage)
 
     def _unheard(self) -> tuple[str, ...]:
         """Return the names of the members whose link to this node is broken in either direction.

@@ -69,11 +69,24 @@ _HANDSHAKE_FAILURES = {
     "wrong_cluster": "a wrong cluster label",
 }
 
+_ADMISSION_FAILURES = {
+    "token_unknown": "its join token is unknown",
+    "token_expired": "its join token has expired",
+    "token_used": "its join token has already been used",
+    "client_only": "its join token only admits clients",
+    "service": "its join token doesn't allow its service",
+    "revoked": "its machine has been revoked",
+    "unregistered": "its machine is not a member of the cluster",
+    "identity": "its node ID belongs to another machine",
+    "full": "the cluster has reached its member limit",
+    "too_many_processes": "its machine runs too many processes",
+}
+
 
 def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     reports = snapshot.reachability
     yield from diagnose_paths(reports)
-    yield from diagnose_handshakes(reports, {node.name: node.address for node in snapshot.nodes})
+    yield from _diagnose_rejections(snapshot)
     yield from diagnose_missing_services(reports)
     # The nodes that didn't respond at all are reported as unresponsive.
     silent = snapshot.probed - reports.keys()
@@ -183,30 +196,30 @@ def diagnose_missing_services(reports: Mapping[str, ReachabilityReport]) -> Iter
         )
 
 
-def diagnose_handshakes(
-    reports: Mapping[str, ReachabilityReport], addresses: Mapping[str, str]
-) -> Iterator[Finding]:
-    """Yield findings about processes that keep failing to authenticate, and so aren't members.
-
-    Args:
-        addresses: The address of each node, keyed by name.
-    """
-    for what, cause in _HANDSHAKE_FAILURES.items():
-        pairs = [
-            (host, f"{name} at {addresses.get(name, 'an unknown address')}")
-            for name, report in sorted(reports.items())
-            for host, failure in report.unauthenticated
+def _diagnose_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Yield findings about processes that were turned away, and so aren't members."""
+    for what, cause in (_HANDSHAKE_FAILURES | _ADMISSION_FAILURES).items():
+        found = [
+            (host, f"{node.name} at {node.address}", age)
+            for node in snapshot.nodes
+            for host, failure, age in node.symptoms.rejected
             if failure == what
         ]
-        if pairs:
-            yield Finding(
-                "rejected_join",
-                "warning",
-                "cluster",
-                "",
-                f"a process on {format_names(sorted({host for host, _ in pairs}))} keeps failing "
-                f"to authenticate with {format_names(dict.fromkeys(node for _, node in pairs))}; "
-                f"the likely cause is {cause}",
-                "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a join "
-                "token if the cluster uses them; if it is in another cluster, correct its seeds",
-            )
+        if found:
+            hosts, nodes, ages = zip(*found, strict=True)
+            who, where = format_names(sorted(set(hosts))), format_names(sorted(set(nodes)))
+            if what in _HANDSHAKE_FAILURES:
+                problem = f"keeps failing to authenticate with {where}; the likely cause is {cause}"
+                advice = (
+                    "give that process this cluster's MICROOS_CLUSTER and MICROOS_SECRET, or a "
+                    "join token if the cluster uses them; if it is in another cluster, correct "
+                    "its seeds"
+                )
+            else:
+                problem = f"was rejected by {where}: {cause}"
+                advice = (
+                    "if that process should join, check its log, and give it a new token from "
+                    "`microos cluster token`; otherwise, stop it"
+                )
+            problem, since = f"a process on {who} {problem}", snapshot.time - max(ages)
+            yield Finding("rejected_join", "warning", "cluster", "", problem, advice, since)

@@ -7,7 +7,6 @@ A node chooses its own targets, so a request can't direct probes at an address. 
 share one round of probes, and rounds are spaced apart. A node loads this module on first use.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Literal
@@ -49,9 +48,6 @@ TARGETS_MAX = 32
 MISSING_WINDOW = 60.0
 """Seconds for which a call that found no instance is reported, unless one appears."""
 
-ATTEMPTS_MIN = 3
-"""The number of failed handshakes after which a host counts as trying persistently."""
-
 _REQUEST, _RESPONSE = ECHO_PREFIX + b"?", ECHO_PREFIX + b"!"
 _NONCE_SIZE = 8
 
@@ -78,8 +74,6 @@ class ReachabilityReport(msgspec.Struct, frozen=True, array_like=True):
     """What one node found out about its paths to others."""
 
     paths: Annotated[tuple[PathResult, ...], msgspec.Meta(max_length=TARGETS_MAX)] = ()
-    unauthenticated: tuple[tuple[str, str], ...] = ()
-    """The hosts whose handshakes with this node keep failing, each with a `ForeignTraffic.what`."""
     missing: Annotated[tuple[_ServiceName, ...], msgspec.Meta(max_length=TARGETS_PER_KIND)] = ()
     """The services that this node is trying to call, but for which it knows no instance."""
 
@@ -90,30 +84,36 @@ _decode_report: Decoder[ReachabilityReport] = Decoder(ReachabilityReport)
 def read_reports(
     encoded: Mapping[str, bytes], members: Sequence[GossipMember]
 ) -> dict[str, ReachabilityReport]:
-    """Decode reports, and limit those of untrusted clients to their own paths to known nodes.
+    """Decode reports, and limit those of untrusted clients to their own paths to known nodes."""
+    known = {(member.name, member.address) for member in members}
+    untrusted = {member.name for member in members if is_untrusted(member.node_id)}
+    reports = {}
+    for name, body in encoded.items():
+        with suppress(RemoteProtocolError):  # The node is reported as untested.
+            report = reports[name] = _decode_report(body)
+            if name in untrusted:
+                paths = (path for path in report.paths if (path.name, path.address) in known)
+                own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
+                reports[name] = ReachabilityReport(own, missing=report.missing)
+    return current_reports(reports, members)
 
-    Paths to nodes that have begun to shut down are omitted, because a node can exit before the
-    prober learns of it.
-    """
+
+def current_reports(
+    reports: Mapping[str, ReachabilityReport], members: Sequence[GossipMember]
+) -> dict[str, ReachabilityReport]:
+    """Omit the paths to nodes that have begun to shut down, and can exit before a prober knows."""
     by_age = sorted(members, key=lambda m: (m.state <= MemberState.SUSPECT, m.since))
     departing = {
         name
         for name, newest in {member.name: member for member in by_age}.items()
         if newest.state is MemberState.LEFT or health_of(newest).phase == "draining"
     }
-    known = {(member.name, member.address) for member in members}
-    untrusted = {member.name for member in members if is_untrusted(member.node_id)}
-    reports = {}
-    for name, body in encoded.items():
-        with suppress(RemoteProtocolError):  # The node is reported as untested.
-            report = _decode_report(body)
-            current = tuple(path for path in report.paths if path.name not in departing)
-            reports[name] = msgspec.structs.replace(report, paths=current)
-            if name in untrusted:
-                paths = (path for path in current if (path.name, path.address) in known)
-                own = tuple(msgspec.structs.replace(path, seen_from="") for path in paths)
-                reports[name] = ReachabilityReport(own, missing=report.missing)
-    return reports
+    return {
+        name: msgspec.structs.replace(
+            report, paths=tuple(path for path in report.paths if path.name not in departing)
+        )
+        for name, report in reports.items()
+    }
 
 
 def _lost_host(service: str, members: Iterable[GossipMember]) -> list[GossipMember]:
@@ -175,7 +175,7 @@ class ReachabilityProber:
         async with trio.open_nursery() as nursery:
             for node_id, path in [*self._targets(unheard, missing).items()][:TARGETS_MAX]:
                 nursery.start_soon(probe, node_id, path)
-        self._report = ReachabilityReport(tuple(results), self._unauthenticated(), tuple(missing))
+        self._report = ReachabilityReport(tuple(results), tuple(missing))
         assert self._round is not None
         self._round.set()
         self._round = None
@@ -269,13 +269,3 @@ class ReachabilityProber:
         finally:
             del self._echoes[nonce]
         return echoed.is_set()
-
-    def _unauthenticated(self) -> tuple[tuple[str, str], ...]:
-        """Return the hosts that fail to authenticate as regularly as a node retries its seeds."""
-        interval, now = self._kernel.settings.gossip.reconnect_interval, self._clock.now()
-        failures = [
-            (now - time, (host, what)) for time, host, what in self._links.reports.unauthenticated
-        ]
-        counts = Counter(key for age, key in failures if age < 2 * ATTEMPTS_MIN * interval)
-        ongoing = {key for age, key in failures if age < 2 * interval}
-        return tuple(key for key in sorted(ongoing) if counts[key] >= ATTEMPTS_MIN)

@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from statistics import median_low
+from urllib.parse import quote
 
-from microos.monitor._findings import Finding, format_names, pluralize
+from microos._base.types import region_of
+from microos.metrics._traffic import CallStatistics, service_of
+from microos.monitor._findings import Finding, FindingLink, format_names, pluralize, subject_link
+from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
 from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot
 
-RESTART_THRESHOLD = 5
-"""A service is in a crash loop if it has started at least this many times within `RECENT_WINDOW`,
-and more than twice per instance.
+CRASHES_MIN = 4
+"""A service is in a crash loop if this many of its processes have died within `RECENT_WINDOW`, and
+more than it has instances. Processes that shut down, as in a deployment, don't count.
 """
+
+CRASH_PAUSE = 60.0
+"""Seconds without a crash after which a crash loop has ended."""
+
+CALLS_MIN = 5
+"""The number of calls that an error rate or a sibling's latency should be based on."""
+
+ERRORS_CRITICAL = 5
+"""An error rate that rests on fewer failures than this is only a warning."""
+
+SLOW_CALLS_MIN = 3
+"""The number of calls needed to call an instance slow. Callers soon avoid it, so it gets few."""
+
+SLOW_MARGIN = 0.05
+"""Seconds by which an instance must be slower than its siblings, since smaller gaps are noise."""
 
 
 def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -57,21 +77,155 @@ def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
-def _check_restarts(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     running = {
         each.service: each.passing + each.warning + each.critical for each in snapshot.services
     }
-    for service, count in snapshot.starts.items():
-        if count >= RESTART_THRESHOLD and count > 2 * running.get(service, 0):
+    for service, times in sorted(snapshot.crashes.items()):
+        is_frequent = len(times) >= CRASHES_MIN and len(times) > running.get(service, 0)
+        if is_frequent and snapshot.time - times[0] < CRASH_PAUSE:
             yield Finding(
                 "crash_loop",
                 "warning",
                 "service",
                 service,
-                f"{service} has started {count} times in the last {RECENT_WINDOW / 60:.0f} minutes",
-                "investigate why its processes are exiting; "
+                f"{service} has crashed {len(times)} times in the last "
+                f"{RECENT_WINDOW / 60:.0f} minutes",
+                "investigate why its processes are dying; "
                 f"`microos services {service} --history` lists the recent restarts",
+                times[-1],
             )
 
 
-SERVICE_RULES = (_check_outages, _check_health, _check_restarts)
+def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Judge each endpoint separately, so that a busy one can't hide a broken one."""
+    rate = snapshot.thresholds.error_rate
+    services: dict[str, dict[str, CallStatistics]] = {e.service: {} for e in snapshot.services}
+    for endpoint, series in sorted(snapshot.calls.endpoints.items()):
+        if (endpoints := services.get(service_of(endpoint))) is not None:
+            endpoints[endpoint] = latest(series, snapshot.time, CALLS_MIN)
+    failing = {
+        service: names
+        for service, endpoints in services.items()
+        if (names := [name for name, calls in endpoints.items() if _is_failing(calls, rate)])
+    }
+    totals = {service: _total(services[service].values()) for service in failing}
+    for service in sorted(failing, key=lambda name: -totals[name].errors / totals[name].count):
+        names = failing[service]
+        calls = _total(services[service][name] for name in names)
+        if _is_failing(totals[service], rate):
+            problem = f"{_describe_errors(totals[service], service)}: {format_names(names)}"
+        else:
+            problem = _describe_errors(calls, format_names(names))
+        traces = FindingLink("Failed traces", f"#/traces?errors=1&service={quote(service)}")
+        yield Finding(
+            "error_rate",
+            "critical" if calls.errors >= ERRORS_CRITICAL else "warning",
+            "service",
+            service,
+            problem,
+            f"check the failed traces for the cause: `microos traces --failed --service {service}`",
+            min(_failing_since(snapshot.calls.endpoints[name], rate) for name in names),
+            (traces, subject_link("service", service)),
+        )
+
+
+def _is_failing(calls: CallStatistics, rate: float) -> bool:
+    return calls.errors > 0 and calls.errors >= rate * calls.count
+
+
+def _total(parts: Iterable[CallStatistics]) -> CallStatistics:
+    total = CallStatistics()
+    for part in parts:
+        total.add(part)
+    return total
+
+
+def _describe_errors(calls: CallStatistics, target: str) -> str:
+    if calls.count < 4 * CALLS_MIN:  # A percentage would suggest more precision than there is.
+        return f"{calls.errors} of the last {calls.count} calls to {target} failed"
+    return f"{calls.errors / calls.count:.0%} of calls to {target} are failing"
+
+
+def _failing_since(series: Series, rate: float) -> float:
+    """Return the start of the latest run of data points with failures."""
+    since = 0.0
+    for begin in sorted(series, reverse=True):
+        if _is_failing(series[begin], rate) and (not since or since - begin <= WINDOW_MAX):
+            since = begin
+        elif since:
+            break
+    return since
+
+
+def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Compare each instance's typical call with the slow calls of its siblings.
+
+    Comparing medians would flag an instance that happened to get a few expensive calls. Callers
+    measure the latency, so only instances in the same region are siblings.
+    """
+    regions = {
+        node.name: region_of(node.advert.zone) if "/" in node.advert.zone else ""
+        for node in snapshot.nodes
+        if node.state != "dead"
+    }
+    siblings: dict[tuple[str, str], dict[str, Series]] = {}
+    for key, series in sorted(snapshot.calls.instances.items()):
+        service, _, name = key.partition("@")
+        if name in regions and any(each.service == service for each in snapshot.services):
+            siblings.setdefault((service, regions[name]), {})[name] = series
+    for (service, _), instances in siblings.items():
+        calls = {name: latest(each, snapshot.time, CALLS_MIN) for name, each in instances.items()}
+        tails = {n: c.durations.quantile(0.9) for n, c in calls.items() if c.count >= CALLS_MIN}
+        for name, series in instances.items():
+            own = latest(series, snapshot.time, SLOW_CALLS_MIN)
+            others = [tail for other, tail in tails.items() if other != name]
+            if own.count < SLOW_CALLS_MIN or not others:
+                continue
+            typical, usual = own.durations.quantile(0.5), median_low(others)
+            if typical > max(snapshot.thresholds.slow_factor * usual, usual + SLOW_MARGIN):
+                yield Finding(
+                    "slow_instance",
+                    "warning",
+                    "service",
+                    service,
+                    f"{service} is slow on {name}: calls typically take {1000 * typical:.0f} ms, "
+                    f"while 90% take less than {max(1, 1000 * usual):.0f} ms on its siblings",
+                    f"check the CPU, the logs and the dependencies of {name}, or restart it",
+                    links=(subject_link("service", service), subject_link("node", name)),
+                )
+
+
+def _check_circuits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    names = {node.node_id: node.name for node in snapshot.nodes if node.state != "dead"}
+    found: dict[str, list[tuple[str, str, str, float]]] = {e.service: [] for e in snapshot.services}
+    for caller in snapshot.nodes:
+        for endpoint, node_id, age in caller.symptoms.circuits:
+            if node_id in names and service_of(endpoint) in found:
+                found[service_of(endpoint)].append((endpoint, names[node_id], caller.name, age))
+    for service, circuits in found.items():
+        if circuits:
+            *columns, ages = zip(*circuits, strict=True)
+            endpoints, instances, callers = (sorted(set(column)) for column in columns)
+            yield Finding(
+                "open_circuit",
+                "warning",
+                "service",
+                service,
+                f"circuit open for {format_names(endpoints)} on {format_names(instances)}: calls "
+                f"from {format_names(callers)} timed out or were shed",
+                f"check whether {format_names(instances)} is overloaded or stuck; the circuit "
+                "closes once probe calls succeed",
+                snapshot.time - max(ages),
+                (subject_link("service", service), subject_link("node", instances[0])),
+            )
+
+
+SERVICE_RULES = (
+    _check_outages,
+    _check_health,
+    _check_crashes,
+    _check_error_rates,
+    _check_slow_instances,
+    _check_circuits,
+)

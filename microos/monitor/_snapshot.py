@@ -10,8 +10,7 @@ snapshot by that much and no more. Whatever couldn't be read is recorded, never 
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Literal, Protocol
 
@@ -20,7 +19,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
 from microos._cluster.membership.ring_membership import RingAdvert, advert_of
@@ -34,32 +33,22 @@ from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._kv import Kv
 from microos.kv._losses import DataLoss
-from microos.log._logs import Logs
-from microos.log._recent import LogLine
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
 from microos.monitor._inventory import Outage
-from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth
+from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth, UsageAndSymptoms
 from microos.monitor._reachability import ReachabilityReport
+from microos.monitor._recent_calls import RecentCalls, recent_calls
+from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
 
 RECENT_WINDOW = 600.0
-"""How far back to look for logged problems and service restarts, in seconds."""
+"""How far back to look for crashed instances, in seconds."""
 
 DATA_LOSS_WINDOW = 24 * 3600.0
 """How far back to look for losses of in-memory data, in seconds."""
-
-REPORTED_EVENTS = {
-    "links.files_exhausted": RECENT_WINDOW,
-    "node.loop_blocked": RECENT_WINDOW,
-    "node.threads_stuck": RECENT_WINDOW,
-    "auth.no_token": 15.0,  # It is logged again on every retry.
-}
-"""Log events that indicate problems which don't show up in a node's statistics, and the seconds for
-which each is reported.
-"""
 
 DEADLINE_MARGIN = 0.05
 """Seconds by which a snapshot outwaits its queries, so that they can return partial results."""
@@ -77,7 +66,6 @@ class HealthSources(Protocol):
     event: Events
     history: History
     kv: Kv
-    logs: Logs
     monitor: Monitor
     sync: Sync
 
@@ -100,6 +88,10 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """A lower bound on how far the member's wall clock is ahead of the local one, in seconds."""
     is_dialable: bool = True
     """False for a client that serves nothing, which may be behind a firewall or NAT."""
+    symptoms: Symptoms = Symptoms()
+    node_id: str = ""
+    since: float = 0.0
+    """When the member entered its `state`, as Unix time."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -120,10 +112,13 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether the cluster requires a join token to admit new machines."""
     memory: float = 0.0
     """The fraction of its memory limit that the local KV store uses."""
-    logged: tuple[LogLine, ...] = ()
-    """Each node's most recent log line for each of `REPORTED_EVENTS`."""
-    starts: dict[str, int] = {}
-    """The number of instances of each service that started within `RECENT_WINDOW`."""
+    crashes: dict[str, list[float]] = {}
+    """When each service's instances died within `RECENT_WINDOW`, newest first."""
+    calls: RecentCalls = RecentCalls()
+    earlier_groups: tuple[float, tuple[GroupInfo, ...]] = 0.0, ()
+    """The Unix time and the result of an earlier reading of `groups`, which shows their trend."""
+    changing: frozenset[str] = frozenset()
+    """The names of the nodes that are starting or stopping, or did so within `STARTUP_GRACE`."""
     durable: DurableUsage = DurableUsage()
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
@@ -158,33 +153,44 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         return f"run `microos status --node {node.address}`"
 
 
-async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
+async def take_snapshot(
+    node: HealthSources, timeout: float, earlier: ClusterSnapshot | None
+) -> ClusterSnapshot:
     """Collect the state of all nodes, without probing the network.
 
     Args:
         timeout: Seconds after which a node is considered unresponsive.
+        earlier: A snapshot from some seconds ago, if there is one.
     """
     kernel, clock = node._kernel, node._kernel.runtime.clock
     started_at, settled = clock.wall(), settled_nodes(kernel)
     deadline = clock.now() + timeout + DEADLINE_MARGIN
     fields: dict[str, Any] = {}
     unknown: dict[str, str] = {}
-    usages: dict[str, ResourceUsage] = {}
+    reports: dict[str, UsageAndSymptoms] = {}
     ended = started_at
 
     async def read_nodes() -> None:
         nonlocal ended
-        statistics = await node.monitor.statistics(timeout=timeout)
-        usages.update((usage.node, usage) for usage in statistics.nodes)
+        responses, _ = await node.monitor._symptoms_query.collect(b"", timeout)
+        reports.update(responses)
         ended = clock.wall()
 
-    async def read_logs() -> None:
-        lines = (await node.logs.read(level="warning", limit=1000, timeout=timeout)).lines
-        fields["logged"] = reported_lines(lines, started_at)
+    async def read_calls() -> None:
+        history = await node.history.read(timeout=timeout)
+        with trio.CancelScope(shield=True):  # A hung node may have used up the time.
+            fields["calls"] = await kernel.runtime.work(lambda: recent_calls(history))
 
     async def read_groups() -> None:
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        fields["groups"] = tuple(await node.event._all_groups())
+        groups = fields["groups"] = tuple(await node.event._all_groups())
+        overdue = started_at - kernel.settings.monitor.consumer_delay
+        if earlier is not None:
+            fields["earlier_groups"] = earlier.time, earlier.groups
+        elif any(group.lag and group.oldest < overdue for group in groups):
+            fields["earlier_groups"] = clock.wall(), groups
+            await clock.sleep_until(clock.now() + timeout / 2)
+            fields["groups"] = tuple(await node.event._all_groups())
 
     async def read_durable() -> None:
         if kernel.log.has_leader:
@@ -204,7 +210,7 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read, "the nodes", read_nodes)
-        nursery.start_soon(read, "the logs", read_logs)
+        nursery.start_soon(read, "recent calls", read_calls)
         nursery.start_soon(read, "the consumer groups", read_groups)
         nursery.start_soon(read, "the durable buckets", read_durable)
         nursery.start_soon(read, "the health checks", read_checks)
@@ -219,8 +225,9 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         unknown["the KV store"] = str(error)
     # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
     settled &= settled_nodes(kernel)
+    booted = clock.wall() - clock.now()
     nodes = [
-        _node_snapshot(member, usages.get(member.name), owners, (started_at, ended))
+        _node_snapshot(member, reports.get(member.name), owners, (started_at, ended), booted)
         for member in listed_members(kernel.members.all())
         if member.node_id in settled
     ]
@@ -230,7 +237,10 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
     unlisted = owners - {member.node_id for member in kernel.members.all()}
     nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unlisted)]
     since, loss = started_at - RECENT_WINDOW, node.kv.last_loss()
-    changes = node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX)
+    crashes: dict[str, list[float]] = {}
+    for change in node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX):
+        if change.crashed:
+            crashes.setdefault(change.service, []).append(change.time)
     return ClusterSnapshot(
         node.statistics(),
         tuple(nodes),
@@ -240,7 +250,8 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
         thresholds=kernel.settings.monitor,
         services=node.monitor.services(),
         has_tokens=bool(node.auth.cluster.machines()),
-        starts=dict(Counter(change.service for change in changes if change.kind == "created")),
+        crashes=crashes,
+        changing=frozenset(m.name for m in kernel.members.all() if _is_changing(m, clock)),
         loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
         unknown=dict(sorted(unknown.items())),
         outages=node.monitor.outages(),
@@ -250,11 +261,19 @@ async def take_snapshot(node: HealthSources, timeout: float) -> ClusterSnapshot:
 
 def _node_snapshot(
     member: GossipMember,
-    usage: ResourceUsage | None,
+    report: UsageAndSymptoms | None,
     owners: set[NodeId],
     asked: tuple[float, float],
+    booted: float,
 ) -> NodeSnapshot:
-    """Return the state of a member, which read its clock between the two Unix times in `asked`."""
+    """Return the state of a member.
+
+    Args:
+        asked: The two Unix times between which the member read its clock.
+        booted: The Unix time at which the local monotonic clock read 0.
+    """
+    symptoms = report and read_symptoms(report[1], is_trusted=not is_untrusted(member.node_id))
+    usage = report[0] if report and symptoms else None
     ahead = usage.time - min(max(usage.time, asked[0]), asked[1]) if usage and usage.time else 0.0
     return NodeSnapshot(
         member.name,
@@ -265,6 +284,9 @@ def _node_snapshot(
         usage,
         ahead,
         not member.is_leaf,
+        symptoms or Symptoms(),
+        member.node_id,
+        booted + member.since,
     )
 
 
@@ -275,6 +297,15 @@ def settled_nodes(kernel: Kernel) -> set[NodeId]:
     return {member.node_id for member in present if not _is_being_deployed(member, clock)}
 
 
+def _is_changing(member: GossipMember, clock: Clock) -> bool:
+    """Return whether a node has recently started, become ready, begun to drain or left."""
+    if member.state is MemberState.LEFT:
+        return clock.now() - member.since < STARTUP_GRACE
+    health = health_of(member)
+    age = abs(clock.wall() - health.since) if health.since else clock.now() - member.since
+    return member.state is MemberState.ALIVE and (health.phase == "draining" or age < STARTUP_GRACE)
+
+
 def _is_being_deployed(member: GossipMember, clock: Clock) -> bool:
     """Return whether a client is starting or stopping, as one always is in a rolling deployment."""
     health = health_of(member)
@@ -282,9 +313,3 @@ def _is_being_deployed(member: GossipMember, clock: Clock) -> bool:
     age = max(clock.now() - member.since, clock.wall() - (health.since or inf))
     is_new = health.phase == "starting" and age < STARTUP_GRACE
     return member.is_client and (is_new or health.phase == "draining")
-
-
-def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
-    """Return each node's latest line for each of `REPORTED_EVENTS`, unless it is too old."""
-    recent = (line for line in lines if line.time > now - REPORTED_EVENTS.get(line.text, -inf))
-    return tuple({(line.node, line.text): line for line in recent}.values())

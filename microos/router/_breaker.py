@@ -52,6 +52,9 @@ SLOW_START_MIN = 0.1
 PROBE_WAIT = 0.1
 """The `retry_after` delay, in seconds, to report while a probe is still in flight."""
 
+IDLE_AFTER = 10.0
+"""Seconds after its cooldown at which a circuit without probes no longer counts as blocking."""
+
 NO_PENALTIES: Mapping[str, float] = MappingProxyType({})
 
 
@@ -89,6 +92,8 @@ class Circuit:
         """The time at which an open circuit may become half-open. Unused in the other states."""
         self.closed_at = -math.inf
         """The time at which the circuit last closed, which is also when slow start began."""
+        self.opened_at = 0.0
+        """The time at which the circuit last left the closed state."""
         self._openings = 0
         self._consecutive = 0.0
         self._successes = 0
@@ -168,6 +173,8 @@ class Circuit:
     def _open(self, now: float, random: RandomSource) -> None:
         cooldown = Backoff(self._settings.cooldown, COOLDOWN_MAX, jitter=(0.5, 1.5))
         self.until = now + cooldown.jittered_delay(self._openings, random)
+        if not self._openings:
+            self.opened_at = now
         self._openings += 1
         self._transition_to(CircuitState.OPEN)
 
@@ -336,6 +343,16 @@ class EndpointCircuits:
     def circuit_for(self, node: str) -> Circuit | None:
         """Return an instance's circuit, or None if it has never been called."""
         return self._circuits.get(node)
+
+    def open_since(self, now: float) -> dict[str, float]:
+        """Return when each circuit that is blocking calls opened, keyed by node ID."""
+        return {
+            node: circuit.opened_at
+            for node, circuit in self._unhealthy.items()
+            # Only a call closes a circuit, so one that nobody probes anymore is left out.
+            if circuit.state != CircuitState.CLOSED
+            and (circuit.probes or now < circuit.until + IDLE_AFTER)
+        }
 
     def states(self) -> Mapping[str, str]:
         """Return the circuit state of each instance that has been called, keyed by node ID."""

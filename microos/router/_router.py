@@ -279,6 +279,17 @@ class Router(Handle):
             ),
         )
 
+    def _open_circuits(self) -> list[tuple[str, str, float]]:
+        """Return the endpoint, the node ID and the age in seconds of each open circuit."""
+        now = self._clock.now()
+        with shared_state.lock:
+            return [
+                (name, node_id, now - since)
+                for name, endpoint in sorted(self._endpoints.items())
+                if endpoint.circuits is not None
+                for node_id, since in endpoint.circuits.open_since(now).items()
+            ]
+
     def _missing_services(self, since: float) -> list[str]:
         """Return the services without instances that this node has tried to call since then."""
         views = sorted(self._services.items())

@@ -296,9 +296,7 @@ def test_an_untrusted_client_can_only_report_its_own_paths_to_known_nodes() -> N
     client = member(untrusted_node_id("b" * 32, "c" * 16), "client", "10.0.0.2")
     path = PathResult(daemon.name, daemon.address, TcpProbe("dropped"))
     invented = replace(path, address=Address("10.0.0.9", 22))
-    report = ReachabilityReport(
-        (replace(path, seen_from="10.0.0.8"), invented), unauthenticated=(("10.0.0.7", "plain"),)
-    )
+    report = ReachabilityReport((replace(path, seen_from="10.0.0.8"), invented))
 
     reports = read_reports(dict.fromkeys(("daemon", "client"), encode(report)), [daemon, client])
     assert reports == {"daemon": report, "client": ReachabilityReport((path,))}

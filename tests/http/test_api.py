@@ -136,7 +136,7 @@ def test_responses_match_the_documented_schema(
                 node.call(price, "")
             other.ask("call", endpoint="shop.price", arguments=["pen"])
 
-            found = get("/cluster", is_local=True)
+            found = get("/cluster")
             assert (found["name"], found["secured"]) == (CLUSTER, False)
             assert {each["name"]: each["state"] for each in found["nodes"]} == {
                 "a": "alive",
@@ -145,7 +145,9 @@ def test_responses_match_the_documented_schema(
 
             eventually(lambda: get("/overview")["events"], "the cluster has published an event")
             found = get("/overview")
-            (alert,) = found["alerts"]
+            alert, *risks = found["alerts"]
+            assert {each["check"] for each in risks} <= {"few_voters"}
+            assert get("/findings")[0]["check"] == alert["check"] == "error_rate"
             assert alert["title"] == "1 of the last 5 calls to shop failed"
             assert (found["health"], found["service_count"]) == ("warn", 1)
             assert found["metrics"]["error_rate"] == pytest.approx(0.2)
@@ -292,8 +294,13 @@ def test_responses_match_the_documented_schema(
                 ),
                 "the dead node is named",
             )
-            alerts = client.get("/microos/api/v1/overview").json()["data"]["alerts"]
-            assert alerts[-1]["title"] == "a is dead"
+            eventually(
+                lambda: any(
+                    alert["title"].startswith("a is dead")
+                    for alert in client.get("/microos/api/v1/overview").json()["data"]["alerts"]
+                ),
+                "the dead node has an alert",
+            )
         assert client.get("/microos/api/v1/nodes").json()["error"]["kind"] == "unavailable"
 
 

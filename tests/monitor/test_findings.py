@@ -20,12 +20,14 @@ from microos.monitor import Finding
 from microos.monitor._engine import diagnose
 from microos.monitor._monitor import ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
-from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot, reported_lines
+from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
+from microos.monitor._symptoms import Symptoms, reported_lines
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
 from tests.sim.scenario import Cluster, run_cluster
 
+NOW = 1_000_000.0
 GIB = float(1 << 30)
 USAGE = ResourceUsage(
     "", 1.0, 1, 1, 50, 0.0, 0.0, [], files_max=1024, disk_free=9 * GIB, disk_size=10 * GIB
@@ -46,6 +48,7 @@ HEALTHY = ClusterSnapshot(
     groups=(GroupInfo("mailer", ("order.*",), ("a",), 10, 0),),
     reachability=dict.fromkeys("abcd", ReachabilityReport()),
     probed=frozenset("abcd"),
+    time=NOW,
 )
 
 Problem = Callable[[ClusterSnapshot], ClusterSnapshot]
@@ -96,16 +99,16 @@ DAMAGES: dict[str, Problem] = {
     ),
     "warning: a has 900 open files, close to its limit of 1024": used("a", open_files=900),
     "warning: the KV store is nearly full: a is at 95%": lambda seen: replace(seen, memory=0.95),
-    "warning: shop has started 7 times in the last 10 minutes": lambda seen: replace(
-        seen, starts={"shop": 7}
+    "warning: shop has crashed 7 times in the last 10 minutes": lambda seen: replace(
+        seen, crashes={"shop": [NOW] * 7}
     ),
-    "warning: c logged: node.threads_stuck threads=40": lambda seen: replace(
-        seen,
-        logged=(
-            LogLine(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}, node="c"),
+    "warning: c logged: node.threads_stuck threads=40": changed(
+        "c",
+        symptoms=Symptoms(
+            logged=(LogLine(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}),)
         ),
     ),
-    "warning: consumer group mailer has a lag of 5000": group(lag=5000),
+    "warning: consumer group mailer is stuck or falling behind": group(lag=50, oldest=NOW - 30),
     "warning: consumer group mailer is failing to handle 1 event": group(failing=1),
 }
 

@@ -7,6 +7,8 @@ points.
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -16,7 +18,8 @@ from microos._admin.cluster_view import (
     ClusterView,
     HealthLevel,
     Period,
-    health_of,
+    current_findings,
+    level_of,
     milliseconds,
     repeat_points,
     worst_level,
@@ -64,8 +67,13 @@ class ConsoleUser(Struct):
 
 
 class AlertCounts(Struct):
+    """The number of findings, in total and for each section of the console."""
+
+    overview: int
     services: int
     nodes: int
+    events: int
+    locks: int
 
 
 class ClusterSummary(Struct):
@@ -77,6 +85,8 @@ class ClusterSummary(Struct):
     user: ConsoleUser
     nodes: list[NodeState]
     alerts: AlertCounts
+    health: dict[str, dict[str, HealthLevel]]
+    """The level of everything that has a finding, by the kind of subject and then by name."""
 
 
 @view(
@@ -85,15 +95,18 @@ class ClusterSummary(Struct):
     scope="microos:node:read",
     resource="status",
     includes=("members",),
-    local=True,
 )
 async def summarize(node: Node) -> ClusterSummary:
-    """Return the cluster's name and members, and the authenticated account."""
+    """Return the cluster's name, members and health, and the authenticated account."""
     from microos._telemetry.process_metrics import microos_version
 
     cluster, account = ClusterView(node), current_identity()
     nodes = [NodeState(*each) for each in cluster.states.items()]
-    down = sum(health_of(instances) == "error" for instances in cluster.services.values())
+    findings = await current_findings(node)
+    kinds = Counter(finding.kind for finding in findings)
+    levels: dict[str, dict[str, HealthLevel]] = {}
+    for finding in findings:  # The most severe finding comes first.
+        levels.setdefault(finding.kind, {}).setdefault(finding.subject, level_of(finding))
     return ClusterSummary(
         name=node.cluster,
         address=node.address,
@@ -103,8 +116,17 @@ async def summarize(node: Node) -> ClusterSummary:
         if account
         else ConsoleUser(None, []),
         nodes=nodes,
-        alerts=AlertCounts(down, sum(each.state != "alive" for each in nodes)),
+        alerts=AlertCounts(
+            len(findings), kinds["service"], kinds["node"], kinds["group"], kinds["lock"]
+        ),
+        health=levels,
     )
+
+
+@view("view.findings", "GET /findings", scope="microos:node:read", resource="doctor")
+async def list_findings(node: Node) -> list[Finding]:
+    """Return the cluster's current problems, most urgent first, as `microos doctor` does."""
+    return await node.monitor.findings()
 
 
 class CallTotals(Struct):
@@ -151,21 +173,28 @@ class Alert(Struct):
     level: HealthLevel
     title: str
     text: str
+    """The details of the problem, or an empty string if the title says it all."""
+    advice: str
     since: int
     """The Unix time at which the problem started, in milliseconds."""
     links: list[AlertLink]
-    history: list[float] = []
+    history: list[float | None] = []
     """The error rate over the period, if the alert is about failing calls."""
 
 
 def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
+    """Split a finding's problem into a title that is short enough for a headline, and the rest."""
+    title, *details = re.split("[:;] ", finding.problem, maxsplit=1)
+    if title.partition(" ")[0] not in {*cluster.states, *cluster.services, finding.subject}:
+        title = title[0].upper() + title[1:]
     is_about_calls = finding.check == "error_rate"
     return Alert(
         f"{finding.check} {finding.subject}",
         finding.check,
         finding.subject,
-        "error" if finding.level == "critical" else "warn",
-        finding.problem,
+        level_of(finding),
+        title,
+        "".join(details),
         finding.advice,
         milliseconds(finding.since),
         [AlertLink(link.label, link.href) for link in finding.links],
@@ -194,7 +223,7 @@ async def overview(node: Node, span: Period = 900, *, caller: AdminCaller) -> Cl
     """Return the cluster's health, alerts, call totals and latest events."""
     cluster = await ClusterView.with_traffic(caller, span)
     status, calls = cluster.statistics, cluster.traffic.kinds["rpc"]
-    alerts = [alert_of(finding, cluster) for finding in await node.monitor.findings()]
+    alerts = [alert_of(finding, cluster) for finding in cluster.findings]
     histories = calls.rates(), calls.error_rates(), calls.quantiles(0.99)
     voters_up = sum(cluster.states.get(name) == "alive" for name in status.voters)
     return ClusterOverview(
@@ -330,9 +359,17 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         [each.name for each in node.monitor.outages()],
     )
     replicated = ("config", "locks", "streams", "events", "access")
-    traffic = ("overview", "service-map", "services", "nodes", "raft", "metrics")
+    traffic = (
+        "cluster",
+        "findings",
+        "overview",
+        "service-map",
+        "services",
+        "nodes",
+        "raft",
+        "metrics",
+    )
     return {
-        "cluster": cluster,
         "ring": (cluster, node.kv._ring().revision),
         **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
         **dict.fromkeys((*traffic, "store", "databases"), (cluster, now // TRAFFIC_INTERVAL)),

@@ -13,7 +13,6 @@ from microos._admin.cluster_view import (
     ClusterView,
     HealthLevel,
     Period,
-    health_of,
     rates_of,
 )
 from microos._admin.output import if_empty, json_text, table, value_only
@@ -261,7 +260,7 @@ async def list_traffic(
     for name in sorted({each.database for each in servers}):
         nodes = [each for each in servers if each.database == name]
         rates = rates_of(cluster.traffic.of_service(f"db.{name}"))
-        health = health_of(cluster.services.get(f"db.{name}", ()))
+        health = cluster.health(f"db.{name}")
         rows.append(DatabaseTraffic(*rates, name, nodes[0].kind, health, nodes))
     return rows
 

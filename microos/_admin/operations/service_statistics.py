@@ -184,8 +184,6 @@ async def describe(
                 *rates_of(calls), calls.rates(), calls.error_rates(), function, *schemas
             )
         )
-    subjects = {("service", name), *(("node", each.node) for each in instances)}
-    findings = await node.monitor.findings()
     return project(
         ServiceDetail,
         _traffic_of(cluster, name),
@@ -198,9 +196,7 @@ async def describe(
         },
         annotations=annotations_of(cluster),
         checks=await failing_checks(caller, name),
-        alerts=[
-            alert_of(each, cluster) for each in findings if (each.kind, each.subject) in subjects
-        ],
+        alerts=[alert_of(each, cluster) for each in cluster.findings_about(name)],
     )
 
 

@@ -159,6 +159,11 @@ class MemberGroup:
         """Whether this node's disk is writable, full or failed."""
         return self.consensus.storage.status
 
+    @property
+    def disk_latency(self) -> tuple[float, float]:
+        """See `RaftStorage.latency`."""
+        return self.consensus.storage.latency()
+
     def leads(self) -> bool:
         """Return whether this node is the leader."""
         return self._requests.leads()

@@ -164,6 +164,7 @@ class ClientGroup:
     """
 
     storage = "ok"
+    disk_latency = 0.0, 0.0
     waiting_reads = 0
 
     def __init__(

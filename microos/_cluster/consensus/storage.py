@@ -6,6 +6,7 @@ because a failed fsync must never be retried.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal
 
@@ -28,6 +29,9 @@ from microos.settings import RaftSettings
 
 SNAPSHOT_BACKOFF = 5.0
 """Seconds before a failed snapshot is retried. This is long because snapshots are expensive."""
+
+LATENCY_SAMPLES, LATENCY_WINDOW = 5, 30.0
+"""The disk's latency is the median of this many writes, if they are this recent, in seconds."""
 
 StorageStatus = Literal["ok", "full", "failed"]
 """While `full`, writes are rejected and reads may be stale. Once `failed`, this member stops."""
@@ -69,6 +73,9 @@ class RaftStorage:
         self._on_status = on_status
         self._save_files = save_files
         self._writing: list[PersistBatch] = []
+        self._writing_since: float | None = None
+        self._latencies: deque[tuple[float, float]] = deque(maxlen=LATENCY_SAMPLES)
+        """When each of the latest log writes ended, and how long it took."""
         self._mark = raft.log.mark
         """The position of the newest snapshot on disk."""
         self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
@@ -124,6 +131,13 @@ class RaftStorage:
         bound = self._settings.uncommitted_bytes_max + INFLIGHT_BYTES_MAX
         return QueueStatistics("consensus.unwritten_bytes", size, bound, "reject", 0)
 
+    def latency(self) -> tuple[float, float]:
+        """Return the median duration of recent log writes and the age of the running one, or 0."""
+        now = self._clock.now()
+        recent = sorted(took for ended, took in self._latencies if now - ended < LATENCY_WINDOW)
+        median = recent[(len(recent) - 1) // 2] if 2 * len(recent) > LATENCY_SAMPLES else 0.0
+        return median, 0.0 if self._writing_since is None else now - self._writing_since
+
     def check_writable(self) -> None:
         """Raise an exception if the disk is full or has failed, so new commands are rejected."""
         if self.status == "full":
@@ -154,7 +168,7 @@ class RaftStorage:
             for batch in batches:
                 if batch.snapshot is not None:
                     await self._write_received(batch.snapshot)
-            await self._wal.write(batches)
+            await self._write_log(batches)
         except StorageError as error:
             if error.reason != "full":
                 raise
@@ -167,6 +181,15 @@ class RaftStorage:
         self.set_status("ok")
         self._writing = []
         return batches
+
+    async def _write_log(self, batches: Sequence[PersistBatch]) -> None:
+        started = self._writing_since = self._clock.now()
+        try:
+            await self._wal.write(batches)
+        finally:
+            self._writing_since = None
+        ended = self._clock.now()
+        self._latencies.append((ended, ended - started))
 
     async def _write_received(self, mark: SnapshotMark) -> None:
         """Write a received snapshot to its file, which must exist before the log refers to it."""

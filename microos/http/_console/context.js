@@ -6,6 +6,12 @@ import { useContext } from "preact/hooks";
 export const ClusterContext = createContext();
 export const useCluster = () => useContext(ClusterContext);
 
+// Returns a function that gives the level of the findings about a subject of one kind, if any.
+export function useHealth(kind) {
+  const levels = useCluster()?.health?.[kind] ?? {};
+  return (name) => (Object.hasOwn(levels, name) ? levels[name] : undefined);
+}
+
 // Returns whether the logged-in account has a scope. The node's own token is read-only.
 export function useScope(scope) {
   const scopes = useCluster()?.user.scopes ?? [];

@@ -68,11 +68,16 @@ function Logo({ nodes = [] }) {
   `;
 }
 
+const SUBJECT_KINDS = { services: "service", nodes: "node", events: "group", locks: "lock" };
+
 function ViewLink({ id, label, current }) {
-  const alerts = useCluster()?.alerts[id];
+  const cluster = useCluster();
+  const alerts = cluster?.alerts[id];
+  const kinds = id === "overview" ? Object.keys(cluster?.health ?? {}) : [SUBJECT_KINDS[id]];
+  const levels = kinds.flatMap((kind) => Object.values(cluster?.health?.[kind] ?? {}));
   const badge = html`
     <span class="row" style="gap:.25rem">
-      <${StatusIcon} status=${id === "services" ? "error" : "warn"} />
+      <${StatusIcon} status=${levels.includes("error") ? "error" : "warn"} />
       <span class="sr">${alerts} alerts</span>
     </span>
   `;

@@ -45,6 +45,20 @@ const ICONS = {
   ],
 };
 
+// The details and the remedy of an alert. Commands in them are enclosed in backticks.
+export function AlertText({ text, advice }) {
+  const sentences = [text && `Details: ${text}.`, advice && `What to do: ${advice}.`];
+  const renderPart = (part, i) =>
+    i % 2
+      ? html`
+          <code>${part}</code>
+        `
+      : html`
+          <span>${part}</span>
+        `;
+  return sentences.filter(Boolean).join(" ").split("`").map(renderPart);
+}
+
 export function StatusIcon({ status }) {
   const [label, shape] = ICONS[status] ?? ["", null];
   return html`

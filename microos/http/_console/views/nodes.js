@@ -1,7 +1,7 @@
 // Nodes: ring ownership, the Raft group and the list of cluster members.
 import { useMemo, useState } from "preact/hooks";
 import { Meter } from "../charts.js";
-import { useCluster, useRoute } from "../context.js";
+import { useCluster, useHealth, useRoute } from "../context.js";
 import { formatBytes, formatNumber, formatSeconds } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
@@ -214,6 +214,7 @@ function CpuLoad({ load }) {
 
 function NodeRow({ node, selected, onHover }) {
   const { name, state, raft_role, memory_bytes, uptime_s } = node;
+  const level = useHealth("node")(name);
   return html`
     <tr
       class="go ${selected ? "on" : ""}"
@@ -222,7 +223,7 @@ function NodeRow({ node, selected, onHover }) {
     >
       <td>
         <span class="row nowrap">
-          <${StatusIcon} status=${state === "stopped" ? "left" : state} />
+          <${StatusIcon} status=${{ alive: level, stopped: "left" }[state] ?? state} />
           <a
             class="cover"
             aria-current=${selected ? "true" : undefined}

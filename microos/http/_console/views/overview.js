@@ -14,7 +14,7 @@ import {
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
-import { EmptyState, StatusIcon, TimeRangeSelect } from "../widgets.js";
+import { AlertText, EmptyState, StatusIcon, TimeRangeSelect } from "../widgets.js";
 import { ServiceMap } from "./service-map.js";
 
 function NoServices() {
@@ -39,7 +39,7 @@ trio.run(main)`;
 }
 
 // The title of the first alert is hidden, because the headline already shows it.
-function Alert({ alert: { level, title, text, since, links, history }, isFirst }) {
+function Alert({ alert: { level, title, text, advice, since, links, history }, isFirst }) {
   const sparkline = html`
     <${Sparkline}
       values=${history}
@@ -54,7 +54,7 @@ function Alert({ alert: { level, title, text, since, links, history }, isFirst }
       <div>
         <h2 class=${isFirst ? "sr" : null}>${title}</h2>
         <p>
-          ${text}${" "}
+          <${AlertText} text=${text} advice=${advice} />${" "}
           <span class="dim nowrap">Since ${formatTime(since)}, ${formatAge(since)}.</span>
         </p>
         <div class="do">
@@ -85,7 +85,7 @@ function Health({ health, alerts, service_count, metrics }) {
     </p>
   `;
   const renderAlert = (alert, i) => html`
-    <${Alert} key=${alert.id} alert=${alert} isFirst=${i === 0} />
+    <${Alert} key=${`${alert.id} ${i}`} alert=${alert} isFirst=${i === 0} />
   `;
   return html`
     <section class="sec" aria-label="Health">
@@ -145,10 +145,10 @@ function KeyMetrics({ metrics, store: { slots, fully_replicated }, raft }) {
   `;
 }
 
-function MapSection({ map, health }) {
+function MapSection({ map }) {
   const [showAll, setShowAll] = useState(false);
   const count = map?.services.length;
-  const subset = health === "ok" ? "Busiest services " : "Services with alerts ";
+  const subset = map?.services.every(({ health }) => health === "ok") ? "Busiest services " : "Services with alerts ";
   const toggle = html`
     <span class="right soft">
       <span class="mid">${!showAll && subset}</span>
@@ -224,7 +224,7 @@ export default function Overview() {
       </div>
       <div class="rule" />
       <div class="two">
-        <${MapSection} map=${map.data} health=${data.health} />
+        <${data.service_count ? MapSection : NoServices} map=${map.data} />
         <${RecentEvents} events=${data.events} />
       </div>
     `;

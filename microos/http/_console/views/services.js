@@ -6,7 +6,7 @@ import { errorLevel, formatAge, formatMs, formatPercent, formatRate } from "../f
 import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
-import { EmptyState, SearchInput, StatusIcon, TimeRangeSelect } from "../widgets.js";
+import { AlertText, EmptyState, SearchInput, StatusIcon, TimeRangeSelect } from "../widgets.js";
 import { CallDialog } from "./call-dialog.js";
 import { FailingChecks, ForgetButton } from "./outages.js";
 import { TrafficSplit } from "./traffic-split.js";
@@ -148,12 +148,12 @@ function ServiceList() {
   `;
 }
 
-function ServiceAlert({ level, title, text, links }) {
+function ServiceAlert({ level, title, text, advice, links }) {
   const elsewhere = links.filter(({ href }) => href !== location.hash.split("?")[0]);
   return html`
     <div class="note ${level}">
       <b>${title}.</b>
-      ${" "}${text}
+      ${" "}<${AlertText} text=${text} advice=${advice} />
       <span class="row gap" style="margin-top:.25rem">
         ${elsewhere.map(
           ({ href, label }) => html`

@@ -1,0 +1,69 @@
+"""Condenses the nodes' call histories into what the rules for errors and latency need."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from microos.discovery._record import is_internal
+from microos.metrics._traffic import (
+    PERIODS,
+    POINTS,
+    SAMPLE_INTERVAL,
+    CallStatistics,
+    ClusterTraffic,
+    TrafficHistory,
+)
+
+WINDOW_MIN, WINDOW_MAX = 2 * SAMPLE_INTERVAL, 6 * SAMPLE_INTERVAL
+"""The rules examine the data points that began within the last `WINDOW_MIN` seconds. Where there is
+too little traffic for a verdict, they go back up to `WINDOW_MAX`.
+"""
+
+Series = Mapping[int, CallStatistics]
+"""The calls in each data point that has any, keyed by the point's Unix start time."""
+
+
+class RecentCalls(msgspec.Struct, frozen=True):
+    """The calls of the last minutes, as measured by their callers."""
+
+    endpoints: Mapping[str, Series] = {}
+    """The calls to each endpoint, each counted once by its final outcome."""
+    instances: Mapping[str, Series] = {}
+    """The attempts sent to each instance, keyed by `SERVICE@NODE`."""
+
+
+def recent_calls(history: TrafficHistory) -> RecentCalls:
+    """Merge the nodes' data points. The older ones are only decoded to date a failure."""
+    calls = _merge(history, int(WINDOW_MAX / SAMPLE_INTERVAL))
+    has_errors = any(point.errors for each in calls.endpoints.values() for point in each.values())
+    return _merge(history, POINTS) if has_errors else calls
+
+
+def _merge(history: TrafficHistory, points: int) -> RecentCalls:
+    traffic = ClusterTraffic(history, PERIODS[0], is_live=True, live_points=points)
+
+    def of_kind(kind: str) -> dict[str, Series]:
+        groups = traffic.group_by(lambda _, other, name: name if other == kind else None)
+        return {
+            name: {
+                start: calls
+                for start, calls in zip(traffic.starts, series.points, strict=True)
+                if calls.count
+            }
+            for name, series in groups.items()
+            if not is_internal(name)
+        }
+
+    return RecentCalls(of_kind("rpc"), of_kind("attempt"))
+
+
+def latest(series: Series, now: float, enough: int) -> CallStatistics:
+    """Return the calls of the shortest window that has `enough` of them, or else the longest."""
+    total = CallStatistics()
+    for begin in sorted(series, reverse=True):
+        if begin <= now - (WINDOW_MIN if total.count >= enough else WINDOW_MAX):
+            break
+        total.add(series[begin])
+    return total

@@ -1,0 +1,110 @@
+"""What a node knows about its own troubles, which it reports to the health engine on request.
+
+A node loads this module when it is first asked. Ages are sent instead of times, so that a report
+doesn't depend on the node's wall clock.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import Decoder
+from microos._cluster.kernel import Kernel
+from microos.errors import RemoteProtocolError
+from microos.log._recent import LogLine, LogQuery, recent
+from microos.monitor._reachability import MISSING_WINDOW
+from microos.router._router import Router
+
+ITEMS_MAX = 64
+"""The maximum number of symptoms of each kind in a report."""
+
+REPORTED_EVENTS = {
+    "links.files_exhausted": 600.0,
+    "node.loop_blocked": 600.0,
+    "node.threads_stuck": 600.0,
+    "auth.no_token": 15.0,  # It is logged again on every retry.
+}
+"""Log events that indicate problems which don't show up in a node's statistics, and the seconds for
+which each is reported.
+"""
+
+ATTEMPTS_MIN = 3
+"""The number of failed handshakes after which a host counts as trying persistently."""
+
+TOKEN_REJECTIONS = ("token_unknown", "token_expired", "token_used", "client_only", "full")
+"""The rejections after which a process exits instead of retrying, so that one attempt counts."""
+
+TOKEN_WINDOW = 60.0
+"""Seconds for which such a rejection is reported."""
+
+_Bounded = msgspec.Meta(max_length=ITEMS_MAX)
+_Age = Annotated[float, msgspec.Meta(ge=0.0, le=1e9)]
+
+
+class Symptoms(msgspec.Struct, frozen=True):
+    """The signs of trouble that one node sees."""
+
+    circuits: Annotated[tuple[tuple[str, str, _Age], ...], _Bounded] = ()
+    """The endpoint, the instance's node ID and the age of each open circuit."""
+    rejected: Annotated[tuple[tuple[str, str, _Age], ...], _Bounded] = ()
+    """The host, the reason and the age of the first known attempt, for each rejected process."""
+    logged: Annotated[tuple[LogLine, ...], _Bounded] = ()
+    """The most recent log line for each of `REPORTED_EVENTS`."""
+    is_missing_services: bool = False
+    """Whether calls have recently found no instance, which is a reason to probe the network."""
+    sync_latency: float = 0.0
+    """The median seconds that recent writes to the Raft log took."""
+    sync_pending: float = 0.0
+    """Seconds for which the current write has been running."""
+
+
+_decode: Decoder[Symptoms] = Decoder(Symptoms)
+
+
+def collect_symptoms(kernel: Kernel, router: Router) -> Symptoms:
+    """Return this node's symptoms, without any I/O."""
+    clock, group = kernel.runtime.clock, kernel.log.group
+    lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
+    return Symptoms(
+        tuple(router._open_circuits()[:ITEMS_MAX]),
+        _rejected(kernel)[:ITEMS_MAX],
+        reported_lines(lines, clock.wall()),
+        bool(router._missing_services(clock.now() - MISSING_WINDOW)),
+        *(() if group is None else group.disk_latency),
+    )
+
+
+def read_symptoms(body: bytes, *, is_trusted: bool) -> Symptoms | None:
+    """Decode a report, or return None if it is malformed."""
+    with suppress(RemoteProtocolError):
+        symptoms = _decode(body)
+        # An untrusted client speaks only for itself, so it can't accuse other hosts.
+        return symptoms if is_trusted else msgspec.structs.replace(symptoms, rejected=())
+    return None
+
+
+def reported_lines(lines: Iterable[LogLine], now: float) -> tuple[LogLine, ...]:
+    """Return the latest line for each of `REPORTED_EVENTS`, unless it is too old."""
+    current = (line for line in lines if line.time > now - REPORTED_EVENTS.get(line.text, -inf))
+    return tuple({line.text: line for line in current}.values())
+
+
+def _rejected(kernel: Kernel) -> tuple[tuple[str, str, float], ...]:
+    """Return the hosts whose token was rejected, or that fail as often as a node retries seeds."""
+    interval, now = kernel.settings.gossip.reconnect_interval, kernel.runtime.clock.now()
+    counts: Counter[tuple[str, str]] = Counter()
+    first: dict[tuple[str, str], float] = {}
+    ongoing = set()
+    for time, host, what in kernel.transport.links.reports.rejected:
+        age, is_final = now - time, what in TOKEN_REJECTIONS
+        if age < (TOKEN_WINDOW if is_final else 2 * ATTEMPTS_MIN * interval):
+            first.setdefault((host, what), age)
+            counts[host, what] += 1
+            if is_final or (age < 2 * interval and counts[host, what] >= ATTEMPTS_MIN):
+                ongoing.add((host, what))
+    return tuple((*key, first[key]) for key in sorted(ongoing))
