@@ -213,11 +213,13 @@ class ClusterView:
 
     def health(self, service: str) -> HealthLevel:
         """Return a service's health. Trouble on a node only degrades the services that it runs."""
-        return worst_level(
+        levels: list[HealthLevel] = [
             level_of(each) if each.kind == "service" else "warn"
             for each in self.findings_about(service)
             if each.kind == "service" or each.level == "critical"
-        )
+        ]
+        # A service that has only just lost its last instance has no finding yet.
+        return worst_level(levels) if self.services.get(service) else "error"
 
 
 async def failing_checks(caller: AdminCaller, service: str = "") -> list[CheckResult]:

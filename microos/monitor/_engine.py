@@ -19,17 +19,19 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from microos._cluster.membership.health import health_of
 from microos._security.access import Actor, on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.errors import MicroosError
+from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
-from microos.monitor._reachability import ReachabilityReport, current_reports
+from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
 from microos.monitor._service_rules import SERVICE_RULES
-from microos.monitor._snapshot import ClusterSnapshot, HealthSources, settled_nodes, take_snapshot
+from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,
@@ -189,18 +191,30 @@ class HealthEngine:
             self._is_probing = False
 
     async def _probe_network(self, snapshot: ClusterSnapshot, timeout: float) -> None:
-        started, reports = self._clock.now(), {}
+        started, before = self._clock.now(), self._processes()
         unreached = [node.name for node in snapshot.nodes if node.usage is None]
+        reports: dict[str, ReachabilityReport] = {}
         with suppress(MicroosError):  # The nodes are reported as untested.
-            reports = await self._node.monitor._probe_network(
-                unreached, PROBE_WAIT_FACTOR * timeout
-            )
-        # A node that has begun to leave in the meantime wasn't expected to respond.
-        settled = settled_nodes(self._kernel)
-        asked = frozenset(node.name for node in snapshot.nodes if node.node_id in settled)
+            wait = PROBE_WAIT_FACTOR * timeout
+            reports = await self._node.monitor._probe_network(unreached, wait)
+        # A node that was stopped or restarted in the meantime wasn't expected to respond.
+        after = self._processes()
+        changed = {name for name, _ in before ^ after}
+        reports = without_targets(reports, changed)
+        asked = frozenset(node.name for node in snapshot.nodes) & {
+            name for name, _ in before & after
+        }
         if started >= self._probe.started:
             self._probe = _ProbeResults(started, reports, asked, _network_symptoms(snapshot))
             self._diagnose()
+
+    def _processes(self) -> set[tuple[str, int]]:
+        """Return the name and the boot ID of each node that isn't shutting down."""
+        return {
+            (member.name, member.boot)
+            for member in listed_members(self._kernel.members.all())
+            if member.state is not MemberState.LEFT and health_of(member).phase != "draining"
+        }
 
 
 class _ProbeResults(Struct, frozen=True):

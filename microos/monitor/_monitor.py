@@ -341,18 +341,22 @@ class Monitor(Handle):
             attribute=lambda reports, client: {client.name: reports.get(client.name, b"")},
             redact=lambda body: encode(()),
         )
-        self._symptoms_query = ClusterQuery[UsageAndSymptoms](
-            kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
-        )
-        if not kernel.settings.client:
-            kernel.gateway.serve(FINDINGS, self._relay_findings)
-            kernel.telemetry.add_cluster_metrics("health", lambda _: self._engine().metrics())
+        self._serve_health_engine()
         kernel.transport.links.on_probe = lambda connection: self._prober.serve_probe(connection)
         kernel.members.gossip.on_echo = lambda *echo: self._prober.receive_echo(*echo)
         self._has_peer = False
         self._is_dial_back_started = False
         kernel.telemetry.subscribe(LinkUp, self._start_dial_back)
         kernel.members.on_change(self._start_dial_back)
+
+    def _serve_health_engine(self) -> None:
+        kernel = self._kernel
+        self._symptoms_query = ClusterQuery[UsageAndSymptoms](
+            kernel, SYMPTOMS, self._handle_symptoms, UsageAndSymptoms, "doctor", "microos:node:read"
+        )
+        if not kernel.settings.client:
+            kernel.gateway.serve(FINDINGS, self._relay_findings)
+            kernel.telemetry.add_cluster_metrics("health", lambda _: self._engine().metrics())
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:

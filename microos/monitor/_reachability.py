@@ -108,9 +108,16 @@ def current_reports(
         for name, newest in {member.name: member for member in by_age}.items()
         if newest.state is MemberState.LEFT or health_of(newest).phase == "draining"
     }
+    return without_targets(reports, departing)
+
+
+def without_targets(
+    reports: Mapping[str, ReachabilityReport], names: set[str]
+) -> dict[str, ReachabilityReport]:
+    """Omit the paths to some nodes."""
     return {
         name: msgspec.structs.replace(
-            report, paths=tuple(path for path in report.paths if path.name not in departing)
+            report, paths=tuple(path for path in report.paths if path.name not in names)
         )
         for name, report in reports.items()
     }

@@ -163,7 +163,7 @@ async def take_snapshot(
         earlier: A snapshot from some seconds ago, if there is one.
     """
     kernel, clock = node._kernel, node._kernel.runtime.clock
-    started_at, settled = clock.wall(), settled_nodes(kernel)
+    started_at, settled = clock.wall(), _settled_nodes(kernel)
     deadline = clock.now() + timeout + DEADLINE_MARGIN
     fields: dict[str, Any] = {}
     unknown: dict[str, str] = {}
@@ -224,7 +224,7 @@ async def take_snapshot(
     except MicroosError as error:
         unknown["the KV store"] = str(error)
     # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
-    settled &= settled_nodes(kernel)
+    settled &= _settled_nodes(kernel)
     booted = clock.wall() - clock.now()
     nodes = [
         _node_snapshot(member, reports.get(member.name), owners, (started_at, ended), booted)
@@ -290,7 +290,7 @@ def _node_snapshot(
     )
 
 
-def settled_nodes(kernel: Kernel) -> set[NodeId]:
+def _settled_nodes(kernel: Kernel) -> set[NodeId]:
     """Return the IDs of the nodes that have neither left nor are being deployed."""
     clock = kernel.runtime.clock
     present = (member for member in kernel.members.all() if member.state is not MemberState.LEFT)

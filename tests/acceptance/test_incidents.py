@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 import trio
@@ -117,7 +118,11 @@ class Shop:
         return self.cluster[0]._kernel.runtime.clock.wall()
 
 
-@pytest.mark.parametrize("settings", [SHARED_SECRET, SETTINGS], ids=["secret", "tokens"])
+@pytest.mark.parametrize(
+    "settings",
+    [pytest.param(SHARED_SECRET, marks=pytest.mark.system), SETTINGS],
+    ids=["secret", "tokens"],
+)
 def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> None:
     shop = Shop()
 
@@ -197,6 +202,7 @@ def test_slow_disks_and_rejected_joins_are_found_and_cleared() -> None:
     shop.run(scenario, SETTINGS)
 
 
+@pytest.mark.system
 def test_deployments_raise_no_alarm_but_crashes_do() -> None:
     shop = Shop()
 
@@ -233,8 +239,13 @@ def test_polls_share_their_work_and_survive_a_hung_node_and_a_lost_quorum() -> N
         monitor, requests = cluster[0].monitor, Counter[str]()
         for query in (monitor._symptoms_query, monitor._reachability_query):
 
-            def counted(*arguments, query=query, collect=query.collect, **options):  # type: ignore[no-untyped-def]
-                requests[query._endpoint] += 1
+            def counted(
+                *arguments: Any,
+                name: str = query._endpoint,
+                collect: Any = query.collect,
+                **options: Any,
+            ) -> Any:
+                requests[name] += 1
                 return collect(*arguments, **options)
 
             query.collect = counted  # type: ignore[method-assign]

@@ -109,7 +109,7 @@ DAMAGES: dict[str, Problem] = {
         ),
     ),
     "warning: consumer group mailer is stuck or falling behind": group(lag=50, oldest=NOW - 30),
-    "warning: consumer group mailer is failing to handle 1 event": group(failing=1),
+    "warning: consumer group mailer is failing to handle 1 event": group(failing=1, stuck=1),
 }
 
 
