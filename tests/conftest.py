@@ -21,7 +21,7 @@ from tests.servers.programs import extend_path
 extend_path()
 
 # Only `make test-all` installs Playwright, without which the browser tests cannot be imported.
-collect_ignore = [] if find_spec("playwright") else ["http/console"]
+collect_ignore = [] if find_spec("playwright") else ["http/console", "incidents/test_incidents.py"]
 
 # Every run uses the same examples; `--hypothesis-profile=explore` generates new ones. There are no
 # deadlines, so that no test fails on a slow machine.

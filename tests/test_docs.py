@@ -18,7 +18,6 @@ import yaml
 from microos._cli.daemon import parser
 from microos._telemetry import process_metrics as process
 from microos.settings import Settings
-from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[1]
@@ -133,21 +132,9 @@ def test_kubernetes_accepts_the_manifests() -> None:
     assert kinds == ["Service", "PodDisruptionBudget", "StatefulSet", "Deployment"]
 
 
-@pytest.mark.srv
-def test_prometheus_accepts_the_alerts(tmp_path: Path) -> None:
-    promtool = program("promtool")
-    (rules,) = [block for block in blocks("operations.md", "yaml") if "alert:" in block]
-    (tmp_path / "rules.yaml").write_text(rules)
-
-    subprocess.run([promtool, "check", "rules", str(tmp_path / "rules.yaml")], check=True)
-
-
-def test_metrics_in_alerts_and_tables_exist() -> None:
-    [alerts] = [text for text in blocks("operations.md", "yaml") if "alert:" in text]
+def test_metrics_in_tables_exist() -> None:
     text = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
-    expressions = [rule["expr"] for rule in yaml.safe_load(alerts)["groups"][0]["rules"]]
-    named = re.findall(r"\b(?:microos|process)_[a-z_]+", " ".join(expressions))
-    named += re.findall(r"`(microos_[a-z_]+)[`{]", text)
+    named = re.findall(r"`(microos_[a-z_]+)[`{]", text)
     known = {family.name for family in process.collect()}
 
     async def scenario(cluster: Cluster) -> None:

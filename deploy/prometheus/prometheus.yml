@@ -1,0 +1,19 @@
+# An example configuration for a microos cluster. Replace the targets with your own.
+global:
+  scrape_interval: 15s
+  scrape_timeout: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  - job_name: microos
+    # Each target serves the metrics of the whole cluster, including clients and all workers.
+    metrics_path: /metrics/cluster
+    # Keep each process's own `instance` label. All targets then write to the same series, so
+    # nothing is counted twice.
+    honor_labels: true
+    static_configs:
+      # List several nodes, so that monitoring survives the loss of one.
+      - targets: ["10.0.0.5:7980", "10.0.0.6:7980", "10.0.0.7:7980"]

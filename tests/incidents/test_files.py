@@ -1,0 +1,80 @@
+"""The files in `deploy/`, checked without a cluster. `test_incidents.py` runs them against one."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.incidents.prometheus import DEPLOY, dashboard, dashboard_queries
+from tests.servers.programs import program
+
+ALERTS = DEPLOY / "prometheus/alerts.yml"
+
+COLLECTOR = 'microos_collector_up{job="microos",collector="health"}'
+
+FINDING = 'microos_health_findings{job="microos",instance="cluster",check="%s",level="%s"}'
+
+
+def rules() -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = yaml.safe_load(ALERTS.read_bytes())["groups"][0]["rules"]
+    return found
+
+
+def test_each_alert_has_a_severity_a_summary_and_a_runbook() -> None:
+    for rule in rules():
+        page, _, anchor = rule["annotations"]["runbook"].partition("#")
+        headings = re.findall(r"(?m)^#+ (.+)", (DEPLOY.parent / page).read_text(encoding="utf-8"))
+
+        assert rule["labels"]["severity"] in ("critical", "warning")
+        assert rule["annotations"]["summary"]
+        assert anchor in [heading.lower().replace(" ", "-") for heading in headings]
+
+
+def test_the_dashboard_defines_the_variables_that_it_uses() -> None:
+    defined = {variable["name"] for variable in dashboard()["templating"]["list"]}
+
+    used = set(re.findall(r"\$([a-z]\w+)", " ".join(dashboard_queries())))
+
+    assert defined == used | {"datasource"}
+
+
+@pytest.mark.srv
+def test_promtool_accepts_the_configuration_and_the_rules() -> None:
+    config = DEPLOY / "prometheus/prometheus.yml"
+
+    subprocess.run([program("promtool"), "check", "config", "--lint-fatal", config], check=True)
+
+
+@pytest.mark.srv
+def test_each_lasting_problem_fires_exactly_one_alert(tmp_path: Path) -> None:
+    def case(series: dict[str, str], alert: str) -> dict[str, Any]:
+        series = {COLLECTOR: "1x20", **series}
+        query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+        samples = [{"labels": f'{{alertname="Microos{alert}"}}', "value": 1}] if alert else []
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": v} for name, v in series.items()],
+            "promql_expr_test": [{"expr": query, "eval_time": "15m", "exp_samples": samples}],
+        }
+
+    cases = [
+        case({}, ""),
+        case({FINDING % ("node_down", "critical"): "1x20"}, "NodeDown"),
+        case({FINDING % ("node_down", "warning"): "1x20"}, "WarningFinding"),
+        case({FINDING % ("error_rate", "critical"): "1x20"}, "HighErrorRate"),
+        case({FINDING % ("error_rate", "warning"): "1x20"}, "WarningFinding"),
+        case({FINDING % ("lock_held", "warning"): "1x20"}, "LockStuck"),
+        case({FINDING % ("from_a_later_release", "critical"): "1x20"}, "CriticalFinding"),
+        case({'microos_events_expired_total{group="mailer"}': "0x10 3x10"}, "EventsExpired"),
+        case({COLLECTOR: "0x20"}, "MetricsIncomplete"),
+        case({COLLECTOR: "1 stale"}, "Unmonitored"),
+    ]
+    tests = tmp_path / "tests.yml"
+    tests.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": cases}))
+
+    subprocess.run([program("promtool"), "test", "rules", tests], check=True)
