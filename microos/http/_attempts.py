@@ -10,11 +10,12 @@ Source: RFC 9110, section 9.2.2, for the idempotent methods.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from http import HTTPStatus
 from types import TracebackType
 from typing import Any
 
 from microos.discovery._discovery import Instance
-from microos.errors import MicroosError
+from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.router._choice import SelectedInstance
 
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE")
@@ -51,6 +52,9 @@ class HttpAttempt:
         if status == UNAVAILABLE or status in UPSTREAM_FAILED:
             self._has_failed = True
             self._choice.fail(f"status {status}", upstream=status in UPSTREAM_FAILED)
+        elif status >= HTTPStatus.BAD_REQUEST:
+            is_failure = status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            self._choice._status_error = RemoteError() if is_failure else RejectedError()
 
     def __enter__(self) -> Instance:
         return self._choice.__enter__()

@@ -20,7 +20,7 @@ from microos._base import shared_state
 from microos._base.clock import Clock
 from microos._base.urls import redact_urls
 from microos.discovery._discovery import Instance
-from microos.errors import UnavailableError
+from microos.errors import MicroosError, UnavailableError
 from microos.router._explain import rank
 from microos.router._pick import Candidate
 from microos.router._view import EndpointView, RoutedAttempt
@@ -67,6 +67,8 @@ class SelectedInstance:
         self._attempt: RoutedAttempt | None = None
         self._error = ""
         self._is_upstream = False
+        self._status_error: MicroosError | None = None
+        """How the metrics count an HTTP error status that doesn't affect routing."""
 
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
@@ -133,5 +135,5 @@ class SelectedInstance:
             attempt.failed(UnavailableError(self._error), now)
         else:
             elapsed = now - attempt.since
-            attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now)
+            attempt.record_response(LoadReport(0, int(elapsed * 1e6), 1), now, self._status_error)
         attempt.close()

@@ -540,8 +540,14 @@ class RoutedAttempt:
         """Whether the instance has left the service catalog since the request was sent."""
         return self.node_id not in self._endpoint.view.instances
 
-    def record_response(self, load: LoadReport | None, now: float) -> None:
-        """Record a successful response."""
+    def record_response(
+        self, load: LoadReport | None, now: float, error: MicroosError | None = None
+    ) -> None:
+        """Record a response from a healthy instance.
+
+        Args:
+            error: The equivalent of an HTTP error status, which only affects the metrics.
+        """
         if self._is_settled:
             return
         self._is_settled = True
@@ -549,7 +555,7 @@ class RoutedAttempt:
         if view.splits:
             self._count_for_splits(now, failed=False)
         if view.attempts is not None:
-            view.attempts.add((view.service, self.instance.name), None, elapsed)
+            view.attempts.add((view.service, self.instance.name), error, elapsed)
         averages.latency += (
             SMOOTHING_MEAN * (elapsed - averages.latency) if averages.latency else elapsed
         )
