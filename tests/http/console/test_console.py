@@ -553,6 +553,7 @@ LARGE: dict[str, Any] = {
             "memory_bytes": 1 << 26,
             "uptime_s": 9000,
             "cpu": i / 200,
+            "checks": [],
             "since": 0,
         }
         for i, member in enumerate(MEMBERS)
