@@ -292,6 +292,9 @@ ENDPOINTS_PER_SERVICE = 1024
 SCHEMA_MAX = 64 * KIB
 """The maximum size of the JSON Schema that an endpoint publishes to other nodes."""
 
+DESCRIPTION_LENGTH = 1000
+"""An endpoint's docstring is truncated to this many characters, because every node stores it."""
+
 HANDLER_ERROR_LENGTH = 1 * KIB
 TRACEBACK_LENGTH = 8 * KIB
 """The maximum length of a handler's traceback in characters.

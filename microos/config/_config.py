@@ -55,6 +55,10 @@ RENEWAL_POLL_INTERVAL = 0.05
 """Seconds between attempts at a linearizable read while an untrusted client renews its token."""
 
 
+class StoredValue(bytes):
+    """A value in its stored representation, which is written without being encoded again."""
+
+
 class ConfigItem(msgspec.Struct, frozen=True):
     """A config value together with its version, as returned by `Config.read`.
 
@@ -425,6 +429,17 @@ class Config(Handle):
             for item in reversed(self._machine.history(namespace, name))
         )
 
+    def _stored_history(self, path: str) -> dict[int, Any]:
+        """Return the stored representation of `path` in each retained version, oldest first."""
+        name = parse_path(path)[0]
+        self._cluster.require_read(DEFAULT, name)
+        return {
+            item.version: self._cluster.plain_at(
+                path, DEFAULT, [item.document] if item.document else [], "encrypted"
+            )
+            for item in self._machine.history(DEFAULT, name)
+        }
+
     async def rollback(
         self,
         path: str,
@@ -544,4 +559,6 @@ class Config(Handle):
 
 
 def _encode_value(path: str, value: Any) -> bytes:
+    if isinstance(value, StoredValue):
+        return bytes(value)
     return UNTYPED.encode(value, f"config {path!r}", "document")

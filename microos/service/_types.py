@@ -26,6 +26,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
+from microos._base import limits
 from microos._values import UNTYPED, codec_of, hints_of, json_schemas
 
 Handler = Callable[..., Any]
@@ -184,12 +185,13 @@ def is_stream(kind: Any) -> bool:
     return (get_origin(kind) or kind) in (*ASYNC_STREAMS, *SYNC_STREAMS)
 
 
-def schema(name: str, signature: HandlerSignature) -> bytes:
+def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempotent: bool) -> bytes:
     """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
     A stream is described by the schema of its items. This schema appears under `takes` for an input
     stream, and under `yields` (instead of `returns`) for an output stream. The encoding is
-    deterministic, so equal types produce equal bytes.
+    deterministic, so equal types produce equal bytes. The handler's docstring, if it has one,
+    becomes the `description`, and an idempotent endpoint has `"idempotent": true`.
 
     Raises:
         TypeError: If a type isn't supported, or a default can't be represented in JSON.
@@ -221,6 +223,12 @@ def schema(name: str, signature: HandlerSignature) -> bytes:
         "maxItems": len(items),
     }
     returned = {"yields" if signature.yields else "returns": result}
+    about: dict[str, Any] = {"idempotent": True} if idempotent else {}
+    # Any other callable, such as a `partial`, would inherit the docstring of its class.
+    if inspect.isroutine(handler) and (text := inspect.cleandoc(handler.__doc__ or "")):
+        text = text.encode(errors="backslashreplace").decode()
+        is_long = len(text) > limits.DESCRIPTION_LENGTH
+        about["description"] = text[: limits.DESCRIPTION_LENGTH - 1] + "…" if is_long else text
     return _json.encode(
-        {"title": name, "arguments": arguments, **takes, **returned, "$defs": definitions}
+        {"title": name, **about, "arguments": arguments, **takes, **returned, "$defs": definitions}
     )

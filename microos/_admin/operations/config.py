@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from microos._admin.json_edits import restore_stored_types
 from microos._admin.output import (
     Output,
     StderrNotice,
@@ -184,6 +183,7 @@ async def set_value(
     secret: bool = False,
     dry_run: bool = False,
     force: bool = False,
+    base_version: Annotated[Version | None, HIDDEN] = None,
     caller: AdminCaller,
 ) -> ConfigWritten:
     """Set a config value.
@@ -203,6 +203,8 @@ async def set_value(
         dry_run: Validate the value without storing it.
         force: Store the value even if running services would reject it. Those services continue to
             use the last valid value.
+        base_version: Over HTTP, the version that was edited. Unedited fields keep the types and the
+            secrets that they have in that version. Default: the latest version.
 
     Examples:
         microos config set orders '{"limits": {"per_minute": 100}}'
@@ -212,11 +214,13 @@ async def set_value(
         microos config set orders - < orders.json
         echo "$PASSWORD" | microos config set db.password - --text --secret
     """
+    from microos._admin.json_edits import apply_edits
     from microos.config._config import CHECK_TIMEOUT
 
     config, deadline = node.config, caller.clock.now() + caller.timeout
     if caller.sends_json and not secret:
-        value = await restore_stored_types(node, path, value)
+        value, required = await apply_edits(node, path, value, base_version)
+        if_version = required if if_version is None else if_version
     check_timeout = min(2 * CHECK_TIMEOUT, caller.timeout / 2)
     errors, missing = await config._check_write(
         path, value, if_version=if_version, secret=secret, timeout=check_timeout

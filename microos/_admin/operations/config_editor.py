@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, Struct, UnsetType
 
 from microos._admin.cluster_view import milliseconds
-from microos._admin.json_edits import restore_stored_types
 from microos._admin.operations.config import Path
 from microos._admin.output import project
-from microos._admin.parameters import Json
+from microos._admin.parameters import Json, Version
 from microos._admin.registry import view
 from microos.errors import RejectedError
 
@@ -86,7 +85,8 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     effective, versions = node.config.read(name, secrets="masked"), node.config.history(name)
     history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
     value = history[0].value if history else None
-    merged = effective.value if effective.value != value else UNSET
+    is_same = effective.value == value or repr(effective.value) == repr(value)  # NaN != NaN.
+    merged = UNSET if is_same else effective.value
     return DocumentHistory(name, effective.version, value, history, merged)
 
 
@@ -96,12 +96,13 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     scope="microos:config:read",
     resource="config.get",
 )
-async def validate(node: Node, path: Path, value: Json) -> DocumentValidation:
+async def validate(node: Node, path: Path, value: Json, base_version: Version | None = None) -> DocumentValidation:
     """Validate a value against the types that running applications declare, without saving it."""
+    from microos._admin.json_edits import apply_edits
     from microos.config._value import ConfigErrorDetail
 
     try:
-        value = await restore_stored_types(node, path, value)
+        value, _ = await apply_edits(node, path, value, base_version)
         return DocumentValidation(list(await node.config.check(path, value)))
     except (RejectedError, TypeError) as error:
         return DocumentValidation([ConfigErrorDetail(path, str(error))])

@@ -358,7 +358,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         [(each.name, each.health, each.version) for each in node.discovery.all_instances()],
         [each.name for each in node.monitor.outages()],
     )
-    replicated = ("config", "locks", "streams", "events", "access")
+    replicated = ("config", "streams", "events", "access")
     traffic = (
         "cluster",
         "findings",
@@ -371,6 +371,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
     )
     return {
         "ring": (cluster, node.kv._ring().revision),
+        "locks": (cluster, status.raft_applied_index, now // TRAFFIC_INTERVAL),  # Leases age.
         **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
         **dict.fromkeys((*traffic, "store", "databases"), (cluster, now // TRAFFIC_INTERVAL)),
     }

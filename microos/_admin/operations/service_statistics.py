@@ -124,8 +124,10 @@ class EndpointTraffic(CallHistory):
     """The JSON schema of the arguments, as an object keyed by parameter name."""
     result: dict[str, Any]
     """The JSON schema of the result."""
-    idempotent: bool | None = None
-    """Always null, because nodes don't advertise whether an endpoint is idempotent."""
+    idempotent: bool
+    """Whether the endpoint is declared idempotent."""
+    description: str
+    """The handler's docstring, truncated to 1,000 characters."""
 
 
 class ServiceDetail(ServiceTraffic):
@@ -178,10 +180,11 @@ async def describe(
         )
     for function in node.discovery.endpoints(name):
         calls = traffic.endpoints.get(f"{name}.{function}", traffic.idle)
-        schemas = signature_of(node.discovery.schema(name, function) or {})
+        schema = node.discovery.schema(name, function) or {}
+        about = schema.get("idempotent") is True, str(schema.get("description", ""))
         endpoints.append(
             EndpointTraffic(
-                *rates_of(calls), calls.rates(), calls.error_rates(), function, *schemas
+                *rates_of(calls), calls.rates(), calls.error_rates(), function, *signature_of(schema), *about
             )
         )
     return project(

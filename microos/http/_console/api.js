@@ -1,5 +1,7 @@
 // The API client, through which all views read and change data. URLs are relative to the page,
 // because an application can mount the console under any path.
+import { parse, stringify } from "./json.js";
+
 const API = "api/v1";
 const LOGIN_KEY = "microos.login";
 
@@ -140,7 +142,7 @@ async function open(method, path, body, signal, isRetry = false) {
       headers,
       signal,
       credentials: "omit",
-      body: body === undefined ? undefined : JSON.stringify(body),
+      body: body === undefined ? undefined : stringify(body),
     });
   } catch {
     throw new ApiError(0);
@@ -168,7 +170,7 @@ async function open(method, path, body, signal, isRetry = false) {
 }
 
 export const send = (method, path, body) =>
-  open(method, path, body).then((response) => response.json());
+  open(method, path, body).then(async (response) => parse(await response.text()));
 export const get = (path) => send("GET", path);
 
 // Reads server-sent events and reconnects after an error. Returns a function that closes the
@@ -183,7 +185,7 @@ export function subscribe(path, onMessage, onLost = () => {}) {
     for (let rest = "", part; !(part = await reader.read()).done;) {
       const lines = (rest + part.value).split("\n");
       rest = lines.pop();
-      for (const line of lines) if (line.startsWith("data: ")) onMessage(JSON.parse(line.slice(6)));
+      for (const line of lines) if (line.startsWith("data: ")) onMessage(parse(line.slice(6)));
     }
   };
   const connect = () =>

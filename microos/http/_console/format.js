@@ -1,4 +1,5 @@
 // Formatting of numbers, times and stored values.
+import { stringify } from "./json.js";
 
 const INVISIBLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 
@@ -7,7 +8,7 @@ export const printable = (text) =>
   text.replace(INVISIBLE, (c) => "\\u" + c.charCodeAt(0).toString(16).padStart(4, "0"));
 
 // The result is still valid JSON, because an escape sequence means the same as its character.
-export const formatJson = (value, indent = 2) => printable(JSON.stringify(value, null, indent));
+export const formatJson = (value, indent = 2) => printable(stringify(value, indent));
 
 export const formatValue = (value) => (typeof value === "string" ? value : formatJson(value, 0));
 

@@ -143,7 +143,8 @@ def opened(browser: Browser, url: str) -> Iterator[Page]:
         yield page
         # On a slow machine a request may fail with 503, which the page reports. After a 401 it
         # prompts for a token. The browser also requests an icon, which the login page doesn't have.
-        expected = re.compile(" (401|503) |/favicon.ico")
+        # A forced release is rejected with 409 if the lock has changed hands.
+        expected = re.compile(" (401|503) |/favicon.ico| 409 .*/locks/release")
         assert [text for text in errors if "error:" in text and not expected.search(text)] == []
 
 
@@ -436,7 +437,7 @@ def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) 
 
 
 def test_locks_show_the_state_of_their_holders(console: Console) -> None:
-    owner = {"namespace": "default", "since": NOW, "token": 1, "waiters": 0}
+    owner = {"namespace": "default", "age": 5.0, "host": "a", "pid": 7, "token": 1, "waiters": 0}
     owners = [{**owner, "name": f"of-{node}", "node": node} for node in ("entry", "departed")]
     with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
         serve(page, "locks", owners)

@@ -4,6 +4,7 @@ import * as api from "../api.js";
 import { useCluster, useScope } from "../context.js";
 import { formatJson, formatMs, formatValue } from "../format.js";
 import { html } from "../html.js";
+import { exact, parse } from "../json.js";
 import { ConfirmName, Dialog, ErrorMessage, Select } from "../widgets.js";
 
 // Follows references, and takes the first type of an optional value.
@@ -16,7 +17,7 @@ function resolve(schema, definitions) {
   return {
     ...rest,
     ...resolve(target, definitions),
-    ...("default" in schema && { default: schema.default }),
+    ...("default" in schema && { default: exact(schema, "default") }),
   };
 }
 
@@ -24,7 +25,7 @@ const propertiesOf = (schema, definitions) =>
   Object.entries(schema.properties).map(([name, raw]) => [name, resolve(raw, definitions)]);
 
 function defaultOf(schema, definitions) {
-  if (schema.default !== undefined) return schema.default;
+  if (schema.default !== undefined) return exact(schema, "default");
   if (!schema.properties) {
     return schema.enum?.[0] ?? { boolean: false, array: [], object: {} }[schema.type] ?? "";
   }
@@ -40,7 +41,7 @@ function defaultOf(schema, definitions) {
 function parseInput(type, text) {
   if (type === "string") return text;
   try {
-    return JSON.parse(text);
+    return parse(text);
   } catch {
     return text;
   }
@@ -120,7 +121,7 @@ function Fields({ schema, definitions, value, errors, prefix = "", onChange }) {
       value: value[name],
       onChange: (next) => onChange({ ...value, [name]: next }),
     };
-    if (property.properties && value[name]) {
+    if (property.properties && value[name]?.constructor === Object) {
       return html`
         <fieldset key=${name}>
           <legend>${name}</legend>
@@ -168,7 +169,8 @@ function CallButton({ name, idempotent, pending }) {
   `;
 }
 
-function CallResult({ duration_ms, node, trace_id, result }) {
+function CallResult({ outcome }) {
+  const { duration_ms, node, trace_id } = outcome;
   return html`
     <div class="row between">
       <h2>Result</h2>
@@ -177,7 +179,7 @@ function CallResult({ duration_ms, node, trace_id, result }) {
         <a class="link" href="#/traces/${trace_id}">Trace</a>
       </span>
     </div>
-    <pre class="code wrap">${formatJson(result)}</pre>
+    <pre class="code wrap">${formatJson(exact(outcome, "result"))}</pre>
   `;
 }
 
@@ -198,9 +200,23 @@ export function CallDialog({ service, endpoint, onClose }) {
     <${Dialog} kind="drawer" label="Call ${name}" onClose=${onClose}>
       <form onSubmit=${onSubmit}>
         <div class="row between">
-          <h2 class="mono" style="font-size:1rem">${name}</h2>
+          <h2 class="mono" style="font-size:1rem">
+            ${name}
+            ${
+              endpoint.idempotent &&
+              html`
+                <span class="tag">idempotent</span>
+              `
+            }
+          </h2>
           <button type="button" class="btn plain" onClick=${onClose}>Close</button>
         </div>
+        ${
+          endpoint.description &&
+          html`
+            <p class="soft break" style="white-space:pre-wrap">${endpoint.description}</p>
+          `
+        }
         <${Fields}
           schema=${endpoint.parameters}
           definitions=${definitions}
@@ -219,7 +235,7 @@ export function CallDialog({ service, endpoint, onClose }) {
           ${
             result &&
             html`
-              <${CallResult} ...${result} />
+              <${CallResult} outcome=${result} />
             `
           }
         </div>

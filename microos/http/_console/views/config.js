@@ -5,15 +5,20 @@ import { useRoute, useScope } from "../context.js";
 import { Diff } from "../diff.js";
 import { formatAge, formatJson, formatTime } from "../format.js";
 import { html } from "../html.js";
+import { exact, merge, parse } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { Dialog, EmptyState, ErrorMessage, PickList, SearchInput } from "../widgets.js";
 
+const MASK = '"(secret)"';
+
 const pathOf = (name) => `/config/${encodeURIComponent(name)}`;
 
-function parse(text) {
+const valueOf = (version) => exact(version, "value");
+
+function parseDraft(text) {
   try {
-    return { value: text && JSON.parse(text) };
+    return { value: parse(text) };
   } catch (error) {
     return { syntaxError: error.message.replace(/^JSON\.parse: |in JSON.*/g, "") };
   }
@@ -23,15 +28,17 @@ function parse(text) {
 // result for the current draft has arrived.
 function useValidation(name, version, draft) {
   const [result, setResult] = useState(null);
-  const { value, syntaxError } = parse(draft);
+  const { value, syntaxError } = draft == null ? {} : parseDraft(draft);
   useEffect(() => {
     if (draft == null || syntaxError) return;
     let active = true;
     const validate = async () => {
-      const errors = await api.send("POST", `${pathOf(name)}/validate`, { value }).then(
-        ({ data }) => data.errors,
-        ({ message }) => [{ path: name, message }],
-      );
+      const errors = await api
+        .send("POST", `${pathOf(name)}/validate`, { value, base_version: version })
+        .then(
+          ({ data }) => data.errors,
+          ({ message }) => [{ path: name, message }],
+        );
       if (active) setResult({ draft, version, errors });
     };
     const timer = setTimeout(validate, 200);
@@ -104,7 +111,7 @@ function Editor({ name, text, changed, validation, onInput, onDiscard, onReview 
   `;
 }
 
-function Review({ name, doc, text, reason, error, outdated, onReason, onBack, onSave }) {
+function Review({ name, doc, text, source, reason, error, outdated, onReason, onBack, onSave }) {
   const input = useRef();
   useLayoutEffect(() => input.current.focus(), []);
   return html`
@@ -114,7 +121,13 @@ function Review({ name, doc, text, reason, error, outdated, onReason, onBack, on
         <b>${name}</b>
         ${" "}apply this change immediately.
       </p>
-      <${Diff} before=${formatJson(doc.value)} after=${text} />
+      <${Diff} before=${formatJson(valueOf(doc))} after=${formatJson(parse(text))} />
+      ${
+        text.includes(MASK) &&
+        html`
+          <p class="soft">Secrets keep the values that they have in version ${source}.</p>
+        `
+      }
       <label class="f">
         <span>Reason for the change (recorded in the history)</span>
         <input ref=${input} value=${reason} onInput=${(event) => onReason(event.target.value)} />
@@ -135,7 +148,7 @@ function Review({ name, doc, text, reason, error, outdated, onReason, onBack, on
   `;
 }
 
-function Conflict({ doc, onShowDiff, onOverwrite, onDiscard }) {
+function Conflict({ doc, onMerge, onShowDiff, onOverwrite, onDiscard }) {
   const [latest] = doc.history;
   return html`
     <div class="note warn row between wrap" role="alert">
@@ -145,6 +158,12 @@ function Conflict({ doc, onShowDiff, onOverwrite, onDiscard }) {
       </span>
       <span class="row gap">
         <button class="link" onClick=${onShowDiff}>Show diff</button>
+        ${
+          onMerge &&
+          html`
+            <button class="link" onClick=${onMerge}>Merge</button>
+          `
+        }
         <button class="link" onClick=${onOverwrite}>Overwrite</button>
         <button class="link" onClick=${onDiscard}>Discard my changes</button>
       </span>
@@ -170,7 +189,7 @@ function History({ entries, onShowDiff, onRollBack }) {
         <span class="soft">${entry.reason || "No reason given"}</span>
         <span class="dim">${entry.author}</span>
         <span class="row gap" style="margin-top:.125rem">
-          ${entries[i + 1] && showDiff} ${i > 0 && canWrite && rollBack}
+          ${entries[i + 1] && showDiff} ${i > 0 && canWrite && entry.value !== null && rollBack}
         </span>
       </li>
     `;
@@ -197,10 +216,10 @@ function DiffDialog({ entry, previous, onRollBack, onClose }) {
     <${Dialog} label="Diff" onClose=${onClose}>
       <div class="stack" style="padding:1.25rem">
         <h2>Version ${entry.version}, by ${entry.author} at ${formatTime(entry.time)}</h2>
-        <${Diff} before=${formatJson(previous.value)} after=${formatJson(entry.value)} />
+        <${Diff} before=${formatJson(valueOf(previous))} after=${formatJson(valueOf(entry))} />
         <div class="row" style="justify-content:flex-end">
           <button class="btn" onClick=${onClose}>Close</button>
-          ${canWrite && rollBack}
+          ${canWrite && previous.value !== null && rollBack}
         </div>
       </div>
     <//>
@@ -209,21 +228,29 @@ function DiffDialog({ entry, previous, onRollBack, onClose }) {
 
 function DocumentEditor({ name, doc, onSaved }) {
   const [draft, setDraft] = useState(null);
-  const [baseVersion, setBaseVersion] = useState(null); // The version that the draft started from.
+  const [base, setBase] = useState(doc); // The version that the draft is going to replace.
+  // The version that supplies the types and secrets of unedited fields. It differs in a rollback.
+  const [source, setSource] = useState(doc.version);
   const [reviewing, setReviewing] = useState(false);
   const [reason, setReason] = useState("");
   const [saveError, setSaveError] = useState(null);
   const [savedVersion, setSavedVersion] = useState(null);
   const [diffIndex, setDiffIndex] = useState(null); // The history entry in the diff dialog.
-  const stored = formatJson(doc.value);
+  const stored = formatJson(valueOf(doc));
   const text = draft ?? stored;
   const changed = text !== stored;
-  const outdated = baseVersion !== doc.version;
-  const validation = useValidation(name, doc.version, changed ? text : null);
+  const outdated = base.version !== doc.version;
+  const validation = useValidation(name, source, changed ? text : null);
 
-  const edit = (next) => {
-    if (draft == null) setBaseVersion(doc.version);
+  const rebase = (next, from = doc.version) => {
+    setBase(doc);
+    setSource(from);
     setDraft(next);
+  };
+  const mergeChanges = () => rebase(formatJson(merge(valueOf(base), parse(text), valueOf(doc))));
+  const edit = (next) => {
+    if (changed) setDraft(next);
+    else rebase(next);
     setSavedVersion(null);
   };
   const discard = () => {
@@ -233,7 +260,7 @@ function DocumentEditor({ name, doc, onSaved }) {
   const save = async () => {
     setSaveError(null);
     try {
-      const body = { value: parse(text).value, if_version: baseVersion, reason };
+      const body = { value: parse(text), if_version: base.version, base_version: source, reason };
       const { data } = await api.send("PUT", pathOf(name), body);
       setSavedVersion(data.version);
       setReason("");
@@ -244,8 +271,7 @@ function DocumentEditor({ name, doc, onSaved }) {
     }
   };
   const rollBack = (entry) => {
-    setBaseVersion(doc.version);
-    setDraft(formatJson(entry.value));
+    rebase(formatJson(valueOf(entry)), entry.version);
     setReason(`Roll back to version ${entry.version}`);
     setDiffIndex(null);
     setReviewing(true);
@@ -264,7 +290,7 @@ function DocumentEditor({ name, doc, onSaved }) {
         <summary>
           On this node, files, environment variables or overrides also affect the value.
         </summary>
-        <pre class="code wrap">${formatJson(doc.effective)}</pre>
+        <pre class="code wrap">${formatJson(exact(doc, "effective"))}</pre>
       </details>
     `;
   const saved =
@@ -279,13 +305,14 @@ function DocumentEditor({ name, doc, onSaved }) {
     <${Conflict}
       doc=${doc}
       onShowDiff=${() => setDiffIndex(0)}
-      onOverwrite=${() => setBaseVersion(doc.version)}
+      onMerge=${!validation.syntaxError && source === base.version && mergeChanges}
+      onOverwrite=${() => rebase(text, source === base.version ? doc.version : source)}
       onDiscard=${discard}
     />
   `;
   const review = html`
     <${Review}
-      ...${{ name, doc, text, reason, outdated }}
+      ...${{ name, doc, text, source, reason, outdated }}
       error=${saveError}
       onReason=${setReason}
       onBack=${() => setReviewing(false)}
@@ -316,7 +343,8 @@ function DocumentEditor({ name, doc, onSaved }) {
           ${" "}${byline}
         </span>
       </div>
-      ${overrides} ${saved} ${changed && outdated && conflict} ${reviewing ? review : editor}
+      ${overrides} ${saved} ${(changed || reviewing) && outdated && conflict}
+      ${reviewing ? review : editor}
     </div>
     <${History} entries=${doc.history} onShowDiff=${setDiffIndex} onRollBack=${rollBack} />
     ${diffIndex != null && dialog}

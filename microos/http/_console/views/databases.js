@@ -10,6 +10,7 @@ import {
   formatRate,
 } from "../format.js";
 import { html } from "../html.js";
+import { exact } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import {
@@ -52,12 +53,12 @@ function Summary({ database: { health, nodes, kind, rate, p99_ms, error_rate } }
 }
 
 function RecordTable({ records, filtered }) {
-  const renderRecord = ({ id, value, version, updated }) => html`
-    <tr key=${id}>
-      <td class="mono strong break" style="min-width:7rem">${id}</td>
-      <td class="mono soft break">${formatJson(value, 0)}</td>
-      <td class="n mid dim">${version}</td>
-      <td class="n mid dim">${formatAge(1000 * updated)}</td>
+  const renderRecord = (record) => html`
+    <tr key=${record.id}>
+      <td class="mono strong break" style="min-width:7rem">${record.id}</td>
+      <td class="mono soft break">${formatJson(exact(record, "value"), 0)}</td>
+      <td class="n mid dim">${record.version}</td>
+      <td class="n mid dim">${formatAge(1000 * record.updated)}</td>
     </tr>
   `;
   const [title, hint] = filtered

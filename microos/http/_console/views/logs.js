@@ -4,6 +4,7 @@ import * as api from "../api.js";
 import { useFilters, useTimeRange } from "../context.js";
 import { formatTime, formatValue } from "../format.js";
 import { html } from "../html.js";
+import { exactEntries } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, NameSelect, SearchInput, TimeRangeSelect } from "../widgets.js";
@@ -155,7 +156,7 @@ function RecordDetails({ record: { fields, trace, service } }) {
   `;
   return html`
     <div class="more">
-      ${Object.entries(fields).map(renderField)}
+      ${exactEntries(fields).map(renderField)}
       <span class="row gap" style="margin-top:.25rem">
         ${
           trace &&
@@ -173,9 +174,9 @@ function RecordDetails({ record: { fields, trace, service } }) {
 
 function Record({ record, expanded, onToggle }) {
   const { time, level, service, node, text, fields, trace } = record;
-  const summary = Object.entries(fields)
+  const summary = exactEntries(fields)
     .filter(([name]) => name !== "traceback")
-    .map(([name, value]) => `${name}=${value}`)
+    .map(([name, value]) => `${name}=${formatValue(value)}`)
     .join(" ")
     .slice(0, 160);
   return html`

@@ -10,6 +10,7 @@ import {
   formatSeconds,
 } from "../format.js";
 import { html } from "../html.js";
+import { exact } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import {
@@ -51,7 +52,8 @@ function Replication({ store }) {
   `;
 }
 
-function KeyDetail({ path, entry: { key, value, version, expires } }) {
+function KeyDetail({ path, entry }) {
+  const { key, version, expires } = entry;
   // A key sorts before all other keys that have it as a prefix.
   const [placement] = useApi(`${path}?${new URLSearchParams({ prefix: key })}`).data?.entries ?? [];
   const { replicas, slot } = placement?.key === key ? placement : { replicas: [], slot: "–" };
@@ -75,7 +77,7 @@ function KeyDetail({ path, entry: { key, value, version, expires } }) {
   return html`
     <h2 class="mono break">${key}</h2>
     <div class="stack">
-      <pre class="code wrap">${formatJson(value)}</pre>
+      <pre class="code wrap">${formatJson(exact(entry, "value"))}</pre>
       <table>
         <thead>
           <tr>
