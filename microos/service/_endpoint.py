@@ -194,7 +194,11 @@ class Endpoint(TypedContract):
         self.function: str = function or getattr(handler, "__name__", repr(handler))
         name = f"{service}.{self.function}"
         signature = types.signature(name, handler)
-        self.schema = b"" if internal and is_internal(service) else types.schema(name, signature, handler, idempotent=idempotent)
+        self.schema = (
+            b""
+            if internal and is_internal(service)
+            else types.schema(name, signature, handler, idempotent=idempotent)
+        )
         """The JSON Schema of the arguments and result, encoded deterministically. It is empty for
         built-in endpoints, which are never listed.
         """

@@ -95,9 +95,8 @@ def test_operations_that_administer_the_cluster_are_not_exposed() -> None:
         "microos:admin",
         "microos:node:write",
         "microos:ring:write",
-        "microos:lock:write",
     }
-    assert not names & {"console", "config.get", "db.deregister"}
+    assert not names & {"console", "config.get", "db.deregister", "lock"}
 
 
 def test_a_new_operation_gets_a_route_authorization_and_a_schema(connect: Connect) -> None:

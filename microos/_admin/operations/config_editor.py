@@ -96,7 +96,9 @@ async def read_document(node: Node, path: Path) -> DocumentHistory | None:
     scope="microos:config:read",
     resource="config.get",
 )
-async def validate(node: Node, path: Path, value: Json, base_version: Version | None = None) -> DocumentValidation:
+async def validate(
+    node: Node, path: Path, value: Json, base_version: Version | None = None
+) -> DocumentValidation:
     """Validate a value against the types that running applications declare, without saving it."""
     from microos._admin.json_edits import apply_edits
     from microos.config._value import ConfigErrorDetail

@@ -184,7 +184,12 @@ async def describe(
         about = schema.get("idempotent") is True, str(schema.get("description", ""))
         endpoints.append(
             EndpointTraffic(
-                *rates_of(calls), calls.rates(), calls.error_rates(), function, *signature_of(schema), *about
+                *rates_of(calls),
+                calls.rates(),
+                calls.error_rates(),
+                function,
+                *signature_of(schema),
+                *about,
             )
         )
     return project(

@@ -17,7 +17,7 @@ function parseScalar(token) {
   return !Number.isSafeInteger(value) && /^-?\d+$/.test(token) ? BigInt(token) : value;
 }
 
-// Builds an object or array from a list of [key, value], in which a value may be a `RawJson` number.
+// Builds an object or array from [key, value] pairs, in which a value may be a `RawJson` number.
 function build(container, entries) {
   const source = new Map();
   for (const [key, member] of entries) {

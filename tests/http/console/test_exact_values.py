@@ -17,8 +17,8 @@ from playwright.sync_api import Page, expect, sync_playwright
 import microos
 from microos import blocking
 from microos._base.types import Address
-from microos.log._logger import StructuredMessage
 from microos.http._server import HttpServer
+from microos.log._logger import StructuredMessage
 from microos.log._recent import recent
 from microos.testing import eventually
 from tests.http.console.test_console import LAYOUT_PROBLEMS, SECRET, opened, show

@@ -2,6 +2,7 @@
 import { useRoute } from "../context.js";
 import { formatJson, formatNumber, formatTime } from "../format.js";
 import { html } from "../html.js";
+import { exact } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, NodeLink, PickList, StatusIcon } from "../widgets.js";
@@ -84,7 +85,9 @@ function EventRow({ event }) {
     <tr>
       <td class="dim nowrap">${time}</td>
       <td class="mono mid">${event.partitionkey}</td>
-      <td class="mono soft break">${formatJson(event.data ?? event.data_base64 ?? null, 0)}</td>
+      <td class="mono soft break">
+        ${formatJson(exact(event, "data") ?? event.data_base64 ?? null, 0)}
+      </td>
       <td class="mid">${event.source}</td>
       <td class="n">${traceId && traceLink}</td>
     </tr>

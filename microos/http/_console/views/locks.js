@@ -22,8 +22,8 @@ const EXAMPLE = `async with node.sync.lock("ledger") as lease:
 
 const processOf = ({ host, pid }) => `${host || "unknown host"}, process ${pid}`;
 
-// `lease` is a copy from the moment that the dialog opened, so that a live update can't redirect the
-// release to the next holder.
+// `lease` is a copy from the moment that the dialog opened, so that a live update can't redirect
+// the release to the next holder.
 function ReleaseDialog({ lease, onClose }) {
   const { name, namespace, node, token } = lease;
   const [typed, setTyped] = useState("");
