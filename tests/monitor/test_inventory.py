@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from microos._admin.registry import AdminCaller, operations
 from microos._base import limits
 from microos.errors import RejectedError, UnauthorizedError
 from microos.monitor._inventory import (
@@ -151,6 +152,11 @@ def test_a_replaced_voter_stays_down_only_if_it_had_a_data_directory(is_durable:
         down = outages(cluster, 0, 1)
         assert [(each.name, each.since) for each in cluster[0].monitor.nodes()][2:] == down
         assert await findings(cluster, 0, "node_down") == [("n2", "critical")]
+        kernel = cluster[0]._kernel
+        for name in ("members", "view.nodes"):
+            caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
+            rows = await operations()[name].invoke(caller, {})
+            assert [row.name for row in rows if row.state == "dead"] == ["n2"]
         with pytest.raises(RejectedError, match="still a voter"):
             await cluster[0].monitor.forget_node("n2")
 

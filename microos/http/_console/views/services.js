@@ -80,11 +80,10 @@ function ServiceRow({ service }) {
           <span class="truncate">
             <a class="cover" href="#/services/${encodeURIComponent(name)}">${name}</a>
           </span>
-          ${down_since && down}
         </span>
       </td>
       <td class="wide"><span class="row" style="gap:.25rem">${tags}</span></td>
-      <td class="mid">${instances_up === instances ? instances : degraded}</td>
+      <td class="mid">${down_since ? down : instances_up === instances ? instances : degraded}</td>
       <${CallStatsCells} stats=${service} />
     </tr>
   `;
@@ -153,7 +152,8 @@ function ServiceAlert({ level, title, text, advice, links }) {
   return html`
     <div class="note ${level}">
       <b>${title}.</b>
-      ${" "}<${AlertText} text=${text} advice=${advice} />
+      ${" "}
+      <${AlertText} text=${text} advice=${advice} />
       <span class="row gap" style="margin-top:.25rem">
         ${elsewhere.map(
           ({ href, label }) => html`
