@@ -642,12 +642,6 @@ TRACE_INDEX_SIZE = 5000
 SERIES_MAX = 1000
 """The cardinality limit per metric. Any further label sets are aggregated into one series."""
 
-SERIES_RETIRED_MAX = 10 * SERIES_MAX
-"""The number of series per counter retained for processes that have exited.
-
-When the limit is reached, the series of the oldest processes are evicted first.
-"""
-
 # Databases.
 DB_STRING_LENGTH = 255
 """The maximum length of a record ID or of a string's indexed prefix, in characters.

@@ -285,7 +285,7 @@ class Node(Handle):
             LeaderTasks(kernel, self.sync, tasks)
         self._losses = DataLossReporter(kernel, lambda: self.kv._driver).machine
         self.routes = Routes(kernel, self.router, self.config)
-        self.metrics = Metrics(kernel, self.statistics)
+        self.metrics = Metrics(kernel, self.statistics, lambda: self.kv, names)
         self.trace = Traces(
             kernel, lambda: self.kv, settings.trace, kernel.name, "".join(names[:1])
         )

@@ -40,6 +40,7 @@ from microos._net.network import StreamListener
 from microos._net.system import LocalListener
 from microos._node.node import AdapterFactory, Node, same_loop_adapter
 from microos._portal.node_thread import check_system
+from microos._portal.proxy import handle_of
 from microos._security.access import POLICY_LOAD_TIMEOUT
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.identity import identify
@@ -300,7 +301,8 @@ async def _open_system(  # det: closed by its own `async with`
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
             current.register_node(node._for_application)
             metrics = partial(_metrics_of, node)
-            registry.add_source(metrics)
+            registry._node_sources.append(metrics)
+            node.metrics._siblings = lambda: [handle_of(each)._kernel for each in current.nodes]
             recorders.append(node._kernel.telemetry.recorder)
             node._kernel.tasks.spawn(node.logs._levels.run)
             process = forks.process
@@ -309,7 +311,7 @@ async def _open_system(  # det: closed by its own `async with`
             finally:
                 if process != forks.process and node._for_application is node:
                     forks.exit_child(sys.exception())
-                registry.remove_source(metrics)
+                registry._node_sources.remove(metrics)
                 recorders.remove(node._kernel.telemetry.recorder)
                 current.unregister_node(node._for_application)
                 for exporter in node.trace._exporters:

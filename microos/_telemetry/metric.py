@@ -44,6 +44,13 @@ os.register_at_fork(
 )
 
 
+def _note_inherited_values() -> None:
+    registry._inherited = registry.collect(has_sources=False)
+
+
+os.register_at_fork(after_in_child=_note_inherited_values)
+
+
 class _AtomicNumber:
     """A float that can be updated from several threads."""
 

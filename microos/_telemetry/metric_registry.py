@@ -86,6 +86,10 @@ class Registry:
         self._lock = allocate_lock()
         self._metrics: dict[str, Any] = {}
         self._sources: list[Source] = []
+        self._node_sources: list[Source] = []
+        """The open nodes, which report their metrics to the cluster themselves."""
+        self._inherited: list[MetricFamily] = []
+        """The values at the time when this process was forked, which belong to its parent."""
         self._labels: dict[str, str] = {}
         """Constant labels that are added to every metric."""
 
@@ -156,7 +160,7 @@ class Registry:
                 true.
         """
         found = {metric.name: metric.collect() for metric in list(self._metrics.values())}
-        for source in list(self._sources) if has_sources else ():
+        for source in [*self._sources, *self._node_sources] if has_sources else ():
             found |= {family.name: family for family in source()}
         return [self._with_labels(found[name]) for name in sorted(found)]
 

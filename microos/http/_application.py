@@ -11,7 +11,8 @@
 | `/` | the web console (`_pages.py`) |
 | `/health/live` | liveness probe: 200 while the node's event loop responds, otherwise 503 |
 | `/health/ready` | readiness probe: 200 while the node is ready and healthy, otherwise 503 |
-| `/metrics` | application and node metrics; this works without a node |
+| `/metrics` | the metrics of this process; this works without a node (`_scrapes.py`) |
+| `/metrics/cluster` | the metrics of every process, and of the cluster itself |
 | `/api/v1/…` | the admin operations that declare `http` (`_endpoint.py`), behind `_guard.py` |
 | `/api/v1/openapi.json` | the OpenAPI document for those operations (`_openapi.py`) |
 | `/oauth/…` | user login and token endpoints (`_oauth.py`) |
@@ -44,7 +45,6 @@ from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
-from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import internal_work
 from microos.errors import (
     LimitError,
@@ -75,7 +75,7 @@ from microos.http._responses import (
     error_response,
     json_response,
 )
-from microos.metrics._prometheus import accepted_type, render_metrics
+from microos.http._scrapes import scrape_cluster, scrape_process
 
 T = TypeVar("T")
 
@@ -99,6 +99,9 @@ FORM_MAX = 64 * KIB
 
 PROBES_MAX, PROBES_WAITING = 4, 1024
 """Limits on running and queued health probes. The queue has room for every connection."""
+
+SCRAPES_MAX, SCRAPES_WAITING = 4, 32
+"""Limits on running and queued scrapes of the cluster, each of which queries every node."""
 
 LOGINS_MAX, LOGINS_WAITING = 8, 64
 """Limits on running and queued OAuth requests, so that they can't exhaust the thread pool."""
@@ -156,9 +159,17 @@ def create_app(node: Any = None) -> Starlette:
         ]
         return _health(found.name, readiness.summary, checks=checks)
 
-    def metrics(request: Request) -> Response:
-        content_type = accepted_type(request.headers.get("accept", ""))
-        return Response(render_metrics(registry.collect(), content_type), media_type=content_type)
+    scrapes = SlowRequestThreads(SCRAPES_MAX, SCRAPES_WAITING)
+
+    async def cluster_metrics(request: Request) -> Response:
+        try:
+            return await scrapes.run(
+                lambda: scrape_cluster(request, get_node, _handle_of_node(get_node()))
+            )
+        except (UnauthorizedError, OverloadedError) as error:
+            return _failure(error)
+        except (MicroosError, RuntimeError) as error:
+            return _failure(UnavailableError(hide_error(error)))
 
     console = Console()
 
@@ -176,7 +187,8 @@ def create_app(node: Any = None) -> Starlette:
         routes=[
             Route("/health/live", partial(probe, live)),
             Route("/health/ready", partial(probe, ready)),
-            Route("/metrics", metrics),
+            Route("/metrics", scrape_process),
+            Route("/metrics/cluster", cluster_metrics),
             Mount(
                 "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)
             ),

@@ -1,28 +1,24 @@
 """Implements `node.metrics`: this node's metrics, and their aggregation across the cluster.
 
-Cluster-wide counters stay monotonic across restarts, because nodes retain the final counter values
-of processes that have exited. Those values are piggybacked on every metrics query and response, so
-they survive the loss of any single node.
+Cluster-wide values come from the same collection as `/metrics/cluster` (`_gather.py`), so they
+include the counts of processes that have exited (`_ledger.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 import msgspec
-import trio
 
-from microos._base import limits
 from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode_in_order
 from microos._base.exceptions import error_from_name
 from microos._base.handle import Handle
-from microos._base.types import BootId
-from microos._cluster.calls.broadcast import ClusterQuery, call_all
-from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.broadcast import ClusterQuery
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
-from microos._telemetry import process_metrics
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FAILED, OK
 from microos._telemetry.metric import Histogram
@@ -30,41 +26,37 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
-from microos.gossip.members import GossipMember, MemberState
 from microos.metrics._traffic import service_of
 
-FINAL_REPORT_TIMEOUT = 0.5
-"""Seconds that a node waits during shutdown for its peers to receive its final counter values."""
+if TYPE_CHECKING:
+    from microos.kv._kv import Kv
+    from microos.metrics._reporter import MetricReporter
+    from microos.metrics._reports import ClusterReport, SeriesValue
 
 METRICS = "microos.metrics"
-"""The internal endpoint on which two nodes exchange their `MetricReport` for a metric."""
+"""The internal endpoint that returns a node's `MetricReport`."""
 
-FINAL_VALUES = "microos.metrics.final"
-"""The internal endpoint on which an untrusted client reports a counter before it exits."""
+GATHER = "microos.metrics.gather"
+"""The internal endpoint on which a member collects the cluster's metrics for a client."""
 
+CHECKPOINT = "microos.metrics.checkpoint"
+"""The internal endpoint on which a member adds a client's own counts to the ledger."""
 
-class MetricReport(msgspec.Struct, frozen=True, array_like=True):
-    """One node's view of a metric."""
+READ_SCOPE = "microos:metrics:read"
 
-    name: str
-    process: BootId
-    """The reporting node's boot ID."""
-    family: MetricFamily | None
-    """The node's own values, or None if it doesn't have this metric."""
-    ended: dict[BootId, MetricFamily] = {}
-    """For a counter, the last known values from processes that have exited."""
+CHECKPOINT_INTERVAL = 10
+"""Seconds between the checkpoints of a busy process, which bound what SIGKILL can lose."""
 
+FINAL_TIMEOUT = 3.0
+"""Seconds that a node spends during shutdown on storing its final counts."""
 
-_decode_report: Decoder[MetricReport] = Decoder(MetricReport)
+_TRAFFIC = ("microos_rpc_duration_seconds", "microos_handler_duration_seconds")
 
 
-def _own_values(report: MetricReport, client: GossipMember) -> MetricReport:
-    """Discard what an untrusted client reports about other processes."""
-    return MetricReport(report.name, client.boot, report.family)
+class FinalCountsLost(msgspec.Struct, frozen=True):
+    """The cluster's metrics lack what this node counted since its last scrape or checkpoint."""
 
-
-def _name_only(request: bytes) -> bytes:
-    return encode_in_order(MetricReport(_decode_report(request).name, BootId(1), None))
+    _logged_as = ("info", "final_counts_lost")
 
 
 class ClusterMetric(msgspec.Struct, frozen=True):
@@ -88,7 +80,7 @@ class ClusterMetric(msgspec.Struct, frozen=True):
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time.
 
-    Their last known counter values are included, but their gauges and histograms are not.
+    Their last known counters and histograms are included, but their gauges are not.
     """
 
     def quantile(self, fraction: float) -> float:
@@ -139,7 +131,7 @@ class ServiceCalls(msgspec.Struct, frozen=True):
     endpoints: dict[str, EndpointCalls]
     """The statistics for each endpoint, keyed by `service.function`."""
     missing: tuple[str, ...]
-    """The names of the nodes that didn't respond in time. Their calls aren't included."""
+    """The names of the nodes that didn't respond in time. Their last known calls count."""
 
 
 class Metrics(Handle):
@@ -157,7 +149,13 @@ class Metrics(Handle):
         1.0
     """
 
-    def __init__(self, kernel: Kernel, statistics: Callable[[], NodeStatistics]) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        statistics: Callable[[], NodeStatistics],
+        kv: Callable[[], Kv],
+        services: Sequence[str],
+    ) -> None:
         """Don't instantiate this class; use `node.metrics`."""
         self._clock = kernel.runtime.clock
         self._registry = kernel.telemetry.metrics
@@ -170,21 +168,36 @@ class Metrics(Handle):
         )
         kernel.tasks.on_start(self._measure_delay)
         self._kernel = kernel
-        self._counters: dict[str, dict[BootId, MetricFamily]] = {}
-        """The last known counter values, keyed by metric name and then by boot ID."""
-        self._query = ClusterQuery[MetricReport](
+        self._kv = kv
+        self._services = services
+        self._siblings: Callable[[], Sequence[Kernel] | None] = lambda: None
+        """Returns the application's open nodes, or None if this node isn't one of them."""
+        self._checkpointed: list[float] = []
+        # The reports are decoded later, so that their types needn't be imported at startup.
+        self._query = ClusterQuery[msgspec.Raw](
             kernel,
             METRICS,
-            self._handle_request,
-            MetricReport,
+            lambda call: self._reporter.respond(call),
+            msgspec.Raw,
             "metrics.cluster",
-            "microos:metrics:read",
-            attribute=_own_values,
-            redact=_name_only,
+            READ_SCOPE,
+            attribute=lambda report, client: self._reporter.attribute(report, client),
+            while_draining=True,
         )
         if not kernel.settings.client:
-            kernel.gateway.serve(FINAL_VALUES, self._handle_final_values)
-        kernel.shutdown.on_leave(self._send_final_values)
+            for serve in (kernel.calls.serve, kernel.gateway.serve):
+                serve(GATHER, lambda call: self._reporter.gather_for_client(self._query, call))
+                serve(CHECKPOINT, lambda call: self._reporter.record_for_client(call))
+        kernel.tasks.on_start(self._checkpoint_while_busy)
+        kernel.shutdown.on_leave(self._store_final_counts)
+
+    @cached_property
+    def _reporter(self) -> MetricReporter:
+        from microos.metrics._reporter import MetricReporter  # Not needed at startup.
+
+        return MetricReporter(
+            self._kernel, self._kv, self._services, lambda: self._siblings(), GATHER, CHECKPOINT
+        )
 
     async def _measure_delay(self) -> None:
         """Measure event loop lag once a second."""
@@ -192,6 +205,58 @@ class Metrics(Handle):
             due = next_second(self._clock.now())
             await self._clock.sleep_until(due)
             self._delay.observe(max(0.0, self._clock.now() - due))
+
+    def _activity(self) -> list[float]:
+        """Return the counts that only change while the application is doing something."""
+        metrics = [
+            each
+            for each in list(self._registry._metrics.values())
+            if each.name in _TRAFFIC or not each.name.startswith("microos_")
+        ]
+        values: list[SeriesValue] = []
+        if self._siblings() is not None:
+            metrics += list(process_registry._metrics.values())
+            if "prometheus_client" in sys.modules:
+                from microos.metrics._process import client_counts
+
+                values += (v for each in client_counts().values() for v in each.series.values())
+        values += (s.value for m in metrics if m.kind != "gauge" for s in m.collect().samples)
+        counts = (each.count if isinstance(each, Distribution) else each for each in values)
+        return [count for count in counts if count > 0]
+
+    async def _checkpoint_while_busy(self) -> None:
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()) + CHECKPOINT_INTERVAL - 1)
+            try:
+                activity = self._activity()
+                if activity != self._checkpointed and await self._reporter.checkpoint(
+                    is_final=False
+                ):
+                    self._checkpointed = activity
+            except Exception as error:
+                self._kernel.telemetry.internal_error("metrics", error)
+
+    async def _store_final_counts(self) -> None:
+        kernel = self._kernel
+        # An idle node that never reported holds no slot, and the last node has no one to tell.
+        if not (kernel.members.staying() and ("_reporter" in vars(self) or self._activity())):
+            return
+        deadline = self._clock.now() + FINAL_TIMEOUT
+        with kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
+            if await self._reporter.checkpoint(is_final=True):
+                return
+        kernel.telemetry.emit("metrics", FinalCountsLost())
+
+    async def _gather(self, purpose: Any, timeout: float, name: str = "") -> ClusterReport:
+        """Authorize the current actor, and collect the metrics that a `MetricRequest` selects."""
+        self._query.authorize()
+        return await self._scrape(purpose, timeout, name)
+
+    async def _scrape(self, purpose: Any, timeout: float, name: str = "") -> ClusterReport:
+        """Like `_gather`, for a request that the HTTP server has authorized."""
+        from microos.metrics._reports import MetricRequest
+
+        return await self._reporter.gather(self._query, MetricRequest(purpose, name), timeout)
 
     def collect(self) -> list[MetricFamily]:
         """Return a snapshot of this node's built-in metrics.
@@ -204,8 +269,8 @@ class Metrics(Handle):
     async def cluster(self, name: str, *, timeout: float = 1.0, **labels: str) -> ClusterMetric:
         """Query all nodes for a metric and return the aggregate.
 
-        If several nodes run in one process, that process's application metrics are counted once per
-        node.
+        Counters and histograms include the counts of processes that have exited. Metrics in the
+        default registry of `prometheus_client` can be queried too.
 
         Args:
             name: The metric name, with or without the `_total` suffix.
@@ -218,13 +283,9 @@ class Metrics(Handle):
                 if it lacks one of the given labels.
         """
         name = name.removesuffix("_total")
-        families, missing = await self._exchange(name, timeout)
-        value, distribution = 0.0, Distribution()
-        known = [
-            *self._counters.get(name, {}).values(),
-            *(family for family in families if family.kind != "counter"),
-        ]
-        kinds = {family.kind for family in known}
+        report = await self._gather("query", timeout, name)
+        known = [each for instance in report.instances for each in instance.metrics.values()]
+        kinds = {each.kind for each in known}
         if len(kinds) > 1:
             raise ValueError(f"metric {name!r} has conflicting types: {', '.join(sorted(kinds))}")
         if not known:
@@ -232,23 +293,19 @@ class Metrics(Handle):
                 f"metric {name!r} was not found on any node; use node.metrics.collect() to list "
                 "the available metrics"
             )
-        unknown = labels.keys() - {label for family in known for label in family.label_names}
-        if unknown:
+        valid = {label for each in known for _, pairs in each.series for label, _ in pairs}
+        if any(each.series for each in known) and (unknown := labels.keys() - valid):
             raise ValueError(
                 f"unknown labels {sorted(unknown)} for metric {name!r}; valid labels are "
-                f"{list(known[0].label_names)}"
+                f"{sorted(valid)}"
             )
-        for family in known:
-            for sample in family.samples:
-                found = dict(zip(family.label_names, sample.labels, strict=False))
-                if not labels.items() <= found.items():
-                    continue
-                if isinstance(sample.value, Distribution):
-                    distribution.merge(sample.value)
-                    value += sample.value.count
-                else:
-                    value += sample.value
-        return ClusterMetric(name, value, distribution, missing)
+        value, distribution = 0.0, Distribution()
+        for found, each in report.samples():
+            if labels.items() <= found.items():
+                if isinstance(each, Distribution):
+                    distribution.merge(each)
+                value += each.count if isinstance(each, Distribution) else each
+        return ClusterMetric(name, value, distribution, report.missing)
 
     async def calls(self, service: str, *, timeout: float = 1.0) -> ServiceCalls:
         """Return statistics for the calls that all nodes have made to a service.
@@ -260,100 +317,18 @@ class Metrics(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
-        families, missing = await self._exchange("microos_rpc_duration_seconds", timeout)
+        report = await self._gather("query", timeout, "microos_rpc_duration_seconds")
         endpoints: dict[str, EndpointCalls] = {}
-        for family in families:
-            for sample in family.samples:
-                labels = dict(zip(family.label_names, sample.labels, strict=False))
-                endpoint, outcome = labels.get("endpoint", ""), labels.get("outcome", "")
-                if (
-                    service_of(endpoint) == service
-                    and outcome != CANCELLED
-                    and isinstance(sample.value, Distribution)
-                ):
-                    found = endpoints.setdefault(endpoint, EndpointCalls())
-                    _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(
-                        sample.value
-                    )
-        return ServiceCalls(dict(sorted(endpoints.items())), missing)
-
-    async def _exchange(
-        self, name: str, timeout: float
-    ) -> tuple[list[MetricFamily], tuple[str, ...]]:
-        """Exchange a metric's values with all nodes.
-
-        Returns:
-            The values that each node recorded itself, and the names of the nodes that didn't
-            respond.
-        """
-        request = encode_in_order(self._report(name))
-        responses, missing = await self._query.ask(request, timeout)
-        for response in responses.values():
-            self._merge_report(msgspec.structs.replace(response, name=name))
-        return [response.family for response in responses.values() if response.family], missing
-
-    async def _send_final_values(self) -> None:
-        """Send this process's final counter values to the other nodes."""
-        with self._kernel.quorum_probe.until_cluster_gone():
-            async with trio.open_nursery() as nursery:
-                for name in self._counters:
-                    nursery.start_soon(self._send_final_value, name)
-
-    async def _send_final_value(self, name: str) -> None:
-        kernel, report = self._kernel, encode_in_order(self._report(name))
-        if kernel.local.is_untrusted:
-            members = kernel.members.with_log()
-            await call_all(kernel, FINAL_VALUES, report, None, FINAL_REPORT_TIMEOUT, nodes=members)
-        else:
-            await self._query.collect(report, FINAL_REPORT_TIMEOUT)
-
-    async def _handle_final_values(self, call: IncomingCall) -> bytes:
-        report = _decode_report(call.body)
-        # Ignore counters that nobody has asked for, so that a client can't add any number of them.
-        for client in self._kernel.members.all() if report.name in self._counters else ():
-            if client.node_id == call.caller:
-                self._merge_report(_own_values(report, client))
-        return encode_in_order(None)
-
-    async def _handle_request(self, call: IncomingCall) -> bytes:
-        request = _decode_report(call.body)
-        self._merge_report(request)
-        report = self._report(request.name)
-        if self._kernel.local.is_untrusted:
-            self._merge_report(report)  # Requests carry no values, so remember the name this way.
-        return encode_in_order(report)
-
-    def _report(self, name: str) -> MetricReport:
-        families = [
-            *process_registry.collect(has_sources=False),
-            *map(process_registry._with_labels, [*process_metrics.collect(), *self.collect()]),
-        ]
-        own = next((family for family in families if family.name == name), None)
-        alive = {
-            member.boot
-            for member in self._kernel.members.all()
-            if member.state is MemberState.ALIVE
-        }
-        counters, ended = self._counters.get(name, {}), {}
-        left = limits.SERIES_RETIRED_MAX
-        for process in reversed(list(counters)):  # Newest first, so that the oldest are evicted.
-            if process not in alive:
-                left -= len(counters[process].samples)
-                if left < 0:
-                    del counters[process]
-                else:
-                    ended[process] = counters[process]
-        return MetricReport(name, self._kernel.local.boot, own, ended)
-
-    def _merge_report(self, report: MetricReport) -> None:
-        """Merge the counter values from a report into the last known values."""
-        own = report.family
-        if own is not None and own.kind == "counter":
-            self._counters.setdefault(report.name, {})[report.process] = own
-        for process, family in report.ended.items():
-            counters = self._counters.setdefault(report.name, {})
-            if process not in counters or _sum(counters[process]) < _sum(family):
-                counters[process] = family
+        for labels, value in report.samples():
+            endpoint, outcome = labels.get("endpoint", ""), labels.get("outcome", "")
+            if (
+                service_of(endpoint) == service
+                and outcome != CANCELLED
+                and isinstance(value, Distribution)
+            ):
+                found = endpoints.setdefault(endpoint, EndpointCalls())
+                _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(value)
+        return ServiceCalls(dict(sorted(endpoints.items())), report.missing)
 
     def _node_metrics(self) -> Iterator[MetricFamily]:
         """Yield the node's statistics as metrics."""
@@ -399,10 +374,6 @@ def _distribution_for_outcome(calls: EndpointCalls, outcome: str, error: str) ->
         return calls.success if outcome == OK else calls.rejected
     was_dropped = isinstance(error_from_name(error, "", ""), UnavailableError)
     return calls.dropped if was_dropped else calls.error
-
-
-def _sum(counter: MetricFamily) -> float:
-    return sum(sample.value for sample in counter.samples if isinstance(sample.value, float))
 
 
 def _gauge(name: str, help: str, samples: list[Sample], *labels: str) -> MetricFamily:

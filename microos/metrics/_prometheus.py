@@ -4,19 +4,31 @@
     # TYPE orders counter
     orders_total{shop="berlin"} 7
 
+The cluster's metrics come from processes that may disagree about a metric's type or labels, or may
+be hostile, so `render_cluster` produces a valid exposition whatever they contain.
+
 Source: https://prometheus.io/docs/instrumenting/exposition_formats and the OpenMetrics
 specification 1.0.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Any
 
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
+from microos.metrics._reports import ClusterReport, MetricSets, SeriesSet, series_key
 
 PLAIN = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+
+POWER_MAX = 64
+"""Limits the bucket bounds of the cluster's histograms to the range from 2^-64 to 2^64."""
+
+Labels = tuple[tuple[str, str], ...]
 
 
 def accepted_type(accept: str) -> str:
@@ -24,31 +36,110 @@ def accepted_type(accept: str) -> str:
     return OPENMETRICS if "application/openmetrics-text" in accept else PLAIN
 
 
-def render_metrics(families: Iterable[MetricFamily], content_type: str = PLAIN) -> str:
-    """Render metrics in the format that `content_type` selects."""
-    is_open = content_type == OPENMETRICS
-    lines = [line for family in families for line in _lines(family, is_open)]
+def render_metrics(
+    families: Sequence[MetricFamily],
+    content_type: str = PLAIN,
+    foreign: MetricSets | None = None,
+    labels: Labels = (),
+) -> str:
+    """Render the metrics of this process in the format that `content_type` selects.
+
+    Args:
+        foreign: The metrics of another library. Those whose names are in `families` are omitted.
+        labels: Added to every series.
+    """
+    is_open, names = content_type == OPENMETRICS, {family.name for family in families}
+    lines: list[str] = []
+    for family in families:
+        suffix = "_total" if family.kind == "counter" else ""
+        series: Any = {
+            (suffix, tuple(zip(family.label_names, values, strict=True))): value
+            for values, value in family.samples
+        }
+        kind: Any = family.kind
+        each = SeriesSet(family.name, kind, family.help, series, False, family.powers)
+        lines += [*_header(each, is_open=is_open), *_samples(each, labels)]
+    for each in (foreign or {}).values():
+        if each.name not in names:
+            lines += [*_header(each, is_open=is_open), *_samples(each, labels)]
     return "\n".join([*lines, *(["# EOF"] if is_open else []), ""])
 
 
-def _lines(family: MetricFamily, is_open: bool) -> Iterator[str]:
-    name = series = family.name
-    if family.kind == "counter":
-        series += "_total"
-        if not is_open:
-            name = series
-    help = _escape(family.help)
-    yield f"# HELP {name} {help if is_open else family.help.translate(_HELP)}"
-    yield f"# TYPE {name} {family.kind}"
-    for sample in family.samples:
-        labels = ",".join(
-            f'{name}="{_escape(value)}"'
-            for name, value in zip(family.label_names, sample.labels, strict=True)
+def render_cluster(report: ClusterReport) -> str:
+    """Render the metrics of every instance, and those of the cluster, in the plain format."""
+    up, info = {}, {}
+    for each in report.instances:
+        if each.node:
+            labels = (("instance", each.instance), ("service", each.service))
+            up[series_key("", labels)] = float(each.is_up)
+            if each.is_up:
+                details = (("node", each.node), ("services", ",".join(each.services)))
+                info[series_key("", labels + details)] = 1.0
+    parts: list[tuple[SeriesSet, Labels]] = [
+        (SeriesSet(f"microos_instance_{name}", "gauge", help, {**series}, False), ())
+        for name, help, series in (
+            ("up", "1 if the process responded to this scrape, else 0.", up),
+            ("info", "The node that currently holds each instance slot.", info),
         )
-        if isinstance(sample.value, Distribution):
-            yield from _histogram_lines(series, labels, sample.value, family.powers)
+    ]
+    # With an `instance` label, every target of a job writes these to the same series.
+    parts += [(each, (("instance", "cluster"),)) for each in report.cluster.values()]
+    reserved = {each.name for each, _ in parts} - {"microos_collector_up"}
+    for instance in report.instances:
+        labels = (("instance", instance.instance), ("service", instance.service))
+        parts += [(m, labels) for m in instance.metrics.values() if m.name not in reserved]
+    by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
+    for part in parts:
+        by_name.setdefault(_family_name(part[0], is_open=False), []).append(part)
+    lines: list[str] = []
+    for name, same in sorted(by_name.items()):
+        first = same[0][0]
+        # Prometheus only stores samples, so a metric whose type is ambiguous does without one.
+        is_shadowed = any(name + suffix in by_name for suffix in ("_bucket", "_count", "_sum"))
+        if len({m.kind for m, _ in same}) == 1 and not (is_shadowed and first.kind in _COMPOSITE):
+            lines += _header(first, is_open=False)
+        for metric, target in same:
+            lines += _samples(metric, target)
+    return "\n".join([*lines, ""])
+
+
+def _family_name(metric: SeriesSet, *, is_open: bool) -> str:
+    return _valid_name(metric.name + "_total" * (metric.kind == "counter" and not is_open))
+
+
+def _header(metric: SeriesSet, *, is_open: bool) -> Iterator[str]:
+    name = _family_name(metric, is_open=is_open)
+    yield f"# HELP {name} {metric.help.translate(_LABEL if is_open else _HELP)}"
+    yield f"# TYPE {name} {'unknown' if is_open and metric.kind == 'untyped' else metric.kind}"
+
+
+def _samples(metric: SeriesSet, target: Labels) -> Iterator[str]:
+    """Yield a metric's lines, with the labels of `target` added to each."""
+    reserved = {"__name__", *(name for name, _ in target)}
+    if "instance" in reserved:
+        reserved.add("job")  # With `honor_labels`, it would move the series to another job.
+    powers = max(metric.powers[0], -POWER_MAX), min(metric.powers[1], POWER_MAX)
+    for (suffix, pairs), value in metric.series.items():
+        labels: dict[str, str] = {}
+        for label, text in pairs:
+            name = _valid_name(label).replace(":", "_")
+            # This is how Prometheus itself renames a label that collides with a target label.
+            while name in reserved or name in labels or (name == "le" and suffix != "_bucket"):
+                name = f"exported_{name}"
+            labels[name] = text
+        labels |= {name: text for name, text in target if text}
+        joined = ",".join(f'{name}="{text.translate(_LABEL)}"' for name, text in labels.items())
+        name = _valid_name(metric.name + suffix)
+        if isinstance(value, Distribution):
+            yield from _histogram_lines(name, joined, value, powers)
         else:
-            yield f"{series}{labels and f'{{{labels}}}'} {_format_number(sample.value)}"
+            yield f"{name}{joined and f'{{{joined}}}'} {_format_number(value)}"
+
+
+@lru_cache(maxsize=4096)
+def _valid_name(name: str) -> str:
+    """Replace the characters that the classic exposition formats don't allow in a name."""
+    return re.sub(r"[^a-zA-Z0-9_:]|^(?=[0-9]|$)", "_", name)
 
 
 def _histogram_lines(
@@ -64,12 +155,9 @@ def _histogram_lines(
     yield f"{name}_sum{braces} {_format_number(distribution.sum)}"
 
 
+_COMPOSITE = ("histogram", "summary")
 _HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
 _LABEL = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
-
-
-def _escape(text: str) -> str:
-    return text.translate(_LABEL)
 
 
 def _format_number(value: float) -> str:

@@ -427,6 +427,7 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: request(node, "microos.kv.durable", DurableGet([DURABLE_KEY])),
     lambda node: request(node, "microos.kv.turn", DURABLE_KEY),
     lambda node: request(node, "microos.kv.changes", PollDurableChanges(0, [f"{SECRET}-durable"])),
+    lambda node: request(node, "microos.metrics", [encode(["query", "microos_ready"]), None]),
     lambda node: request(node, "microos.spans", [encode([TRACE]), None]),
     lambda node: request(node, "microos.traces.describe", [encode(None), None]),
 ]
@@ -455,7 +456,7 @@ OPEN_ENDPOINTS = {
         for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
     ),
     "the client reports about itself": """
-        microos.auth.report microos.history.store microos.metrics.final microos.traces.keep
+        microos.auth.report microos.history.store microos.metrics.checkpoint microos.traces.keep
         microos.events.report
     """,
     "it shares its handler with microos.kv.relay": "microos.kv.forward",

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 from microos._admin.registry import AdminCaller, operations
 from microos._base import limits
 from microos._base.codec import encode, encode_in_order
-from microos._base.types import BootId
 from microos._cluster.calls.incoming import IncomingCall
 from microos._security.access import ADMIN, ADMIN_READ
 from microos.errors import UnauthorizedError
-from microos.metrics._metrics import METRICS, MetricReport
+from microos.metrics import Counter
+from microos.metrics._metrics import CHECKPOINT, METRICS
+from microos.metrics._prometheus import render_cluster
+from microos.metrics._reports import MetricRequest
 from microos.service import Service
 from microos.settings import AuthSettings
 from microos.trace._traces import KEEP
@@ -105,14 +107,24 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         assert {each.service for each in stored} == {""}
         assert theirs[0] in (await reader.trace.read(ids[0])).spans
 
-        async def inflate(call: IncomingCall) -> bytes:
-            family = member.metrics._report("microos_events").family
-            assert family is not None
-            return encode_in_order(MetricReport("other", BootId(7), family, {BootId(9): family}))
+        orders = Counter("orders", "Orders.", registry=member._kernel.telemetry.metrics)
+        orders.inc(7)
+        assert (await reader.metrics.cluster("orders")).value == 7
+        orders.reset()
+        # The client claims to be the member, first when asked and then in a final report.
+        report = member.metrics._reporter._report(MetricRequest("checkpoint"), {})
+        orders.inc(7)
+        report = replace(report, services=("payments",), group="payments", is_final=True)
 
-        kernel.calls._handlers[METRICS] = inflate
-        await member.metrics.cluster("microos_events")
-        assert [*member.metrics._counters] == ["microos_events"]
-        assert {*member.metrics._counters["microos_events"]} <= {m.boot for m in member.members()}
+        async def impersonate(call: IncomingCall) -> bytes:
+            return encode_in_order(report)
+
+        kernel.calls._handlers[METRICS] = impersonate
+        assert (await member.metrics.cluster("orders")).value == 7
+        deadline = kernel.runtime.clock.now() + 5
+        await kernel.calls.attempt(member.id, CHECKPOINT, encode_in_order(report), deadline)
+        orders.inc()
+        assert (await member.metrics.cluster("orders")).value == 8
+        assert "payments" not in render_cluster(await member.metrics._scrape("scrape", 1.0))
 
     run_cluster(scenario, 3, settings=SETTINGS, services=services, first=0)

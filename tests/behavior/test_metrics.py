@@ -54,9 +54,9 @@ async def test_an_application_counter_is_summed_and_exported(app: App) -> None:
 
     await app.gather(*(partial(node.call, buy, city) for city in ["paris", "berlin"] * 5))
 
-    # All three nodes, including the hub, run in this process and report its counter.
-    assert (await total(name)).value == 3 * 10.0
-    assert (await total(name, shop="berlin")).value == 3 * 5.0
+    # All three nodes, including the hub, run in this process but only one reports its counter.
+    assert (await total(name)).value == 10.0
+    assert (await total(name, shop="berlin")).value == 5.0
     with pytest.raises(ValueError, match="metric 'odrers' was not found on any node"):
         await total("odrers")
     # An exporter collects the registry from the application's thread.

@@ -42,6 +42,7 @@ class ClusterQuery(Generic[T]):
         operation, scope: What a caller needs, as for `Authorizer.require_scope`.
         attribute: Rewrites an untrusted client's response so that it only describes that client.
         redact: Strips a request of what an untrusted client may neither read nor claim.
+        while_draining: Whether a node that is shutting down still responds.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class ClusterQuery(Generic[T]):
         *,
         attribute: Callable[[T, GossipMember], T] = lambda response, client: response,
         redact: Callable[[bytes], bytes] = lambda body: body,
+        while_draining: bool = False,
     ) -> None:
         self._kernel = kernel
         self._endpoint = endpoint
@@ -63,7 +65,7 @@ class ClusterQuery(Generic[T]):
         self._permission = operation, scope
         self._attribute = attribute
         self._redact = redact
-        kernel.calls.serve(endpoint, self._serve)
+        kernel.calls.serve(endpoint, self._serve, while_draining=while_draining)
         if not kernel.settings.client:
             kernel.gateway.serve(endpoint, self._relay)
 

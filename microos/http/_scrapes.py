@@ -1,0 +1,52 @@
+"""The responses to Prometheus: `/metrics` for this process, and `/metrics/cluster` for all."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from microos._admin.registry import operations
+from microos._cluster.workers.siblings import parent_server
+from microos._node.node import Node
+from microos._telemetry.metric_registry import registry
+from microos.http._endpoint import ApiRequest, HttpCaller
+from microos.http._guard import authenticate
+from microos.metrics._process import client_metrics
+from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
+from microos.metrics._reports import ClusterReport
+
+TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
+"""Sent by Prometheus and compatible agents, so it also tells their scrapes from those of `curl`."""
+
+TIMEOUT_MIN, TIMEOUT_MAX = 0.1, 1.5
+"""The range of seconds to wait for each process, which is a third of the scrape timeout."""
+
+
+def scrape_process(request: Request) -> Response:
+    """Render the metrics of this process. This blocks."""
+    content_type = accepted_type(request.headers.get("accept", ""))
+    # Workers share a port, so each scrape may reach a different one.
+    labels = () if parent_server() is None else (("pid", str(os.getpid())),)
+    text = render_metrics(registry.collect(), content_type, client_metrics(), labels)
+    return Response(text, media_type=content_type)
+
+
+def scrape_cluster(request: Request, get_node: Callable[[], Any], node: Node) -> Response:
+    """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
+    access, timeout = node._kernel.access, TIMEOUT_MAX
+    with suppress(ValueError):
+        timeout = min(timeout, max(TIMEOUT_MIN, float(request.headers.get(TIMEOUT_HEADER, "")) / 3))
+    caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", request.headers, {}, {}))
+    if not access.is_known:
+        caller.wait_for(access.learn(timeout))
+    if access.mode == "enforce":
+        caller.token = authenticate(request.scope, get_node)
+        caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
+    purpose = "prometheus" if TIMEOUT_HEADER in request.headers else "scrape"
+    report: ClusterReport = caller.wait_for(node.metrics._scrape(purpose, timeout))
+    return Response(render_cluster(report), media_type=PLAIN)

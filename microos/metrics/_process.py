@@ -1,0 +1,185 @@
+"""The metrics that belong to the process rather than to a node, including `prometheus_client`'s.
+
+Each count must reach a cluster exactly once. If a process opens several nodes in one cluster, only
+one of them reports these metrics at a time, and it leaves out what its predecessor has reported. A
+forked child likewise leaves out the counts that it inherited.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from microos._cluster.kernel import Kernel
+from microos._telemetry import process_metrics
+from microos._telemetry.metric_registry import Source, registry
+from microos.metrics._reports import (
+    MetricSets,
+    SeriesSet,
+    collector_states,
+    from_families,
+    series_key,
+    subtract,
+)
+
+CLUSTERS_MAX = 16
+"""The number of clusters for which a process remembers what it has reported."""
+
+_logger = logging.getLogger("microos.metrics")
+
+_KINDS = {
+    **{kind: kind for kind in ("counter", "gauge", "histogram", "summary")},
+    **dict.fromkeys(("info", "stateset"), "gauge"),
+}
+
+
+class ProcessShare:
+    """The part of this process's metrics that a node reports to one cluster."""
+
+    def __init__(self) -> None:
+        self.kernel: Kernel | None = None
+        """The node that reports them."""
+        self._baseline: MetricSets = {}
+        self._reported = from_families(registry._inherited)
+        self._limiter = trio.CapacityLimiter(1)
+
+    def take_over(self, kernel: Kernel) -> None:
+        self.kernel, self._baseline = kernel, dict(self._reported)
+        self._limiter = trio.CapacityLimiter(1)
+
+    def counts(self, select: Callable[[MetricSets], MetricSets]) -> MetricSets:
+        """Return the selected metrics that can be read without running application code."""
+        families = [
+            *registry.collect(has_sources=False),
+            *map(registry._with_labels, process_metrics.collect()),
+        ]
+        found = select(merge_by_name(from_families(families), client_counts()))
+        self._reported |= {key: each for key, each in found.items() if each.is_cumulative}
+        return subtract(found, self._baseline)
+
+    async def callbacks(self, timeout: float) -> MetricSets:
+        """Return the metrics that application code computes, which may block or fail."""
+        sources = [each for each in registry._sources if each is not process_metrics.collect]
+        readers = [partial(_read_source, each) for each in sources] + _client_readers(counts=False)
+        if not readers:
+            return {}
+        with trio.move_on_after(timeout):
+            # The limiter keeps a hung collector from occupying another thread with every scrape.
+            return await trio.to_thread.run_sync(
+                _read_all, readers, abandon_on_cancel=True, limiter=self._limiter
+            )
+        return collector_states({"application": False})
+
+
+_shares: dict[tuple[int, bytes], ProcessShare] = {}
+_lock = threading.Lock()
+os.register_at_fork(
+    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
+)
+
+
+def claim_share(kernel: Kernel, first: Kernel) -> ProcessShare | None:
+    """Return the process's metrics if this node is the one that reports them.
+
+    Args:
+        first: The node that takes them over if no other node reports them yet.
+    """
+    with _lock:
+        key = os.getpid(), kernel.local.cluster_id
+        share = _shares[key] = _shares.pop(key, None) or ProcessShare()
+        if len(_shares) > CLUSTERS_MAX:
+            del _shares[next(iter(_shares))]
+        if share.kernel is None or share.kernel.log.is_closed:
+            share.take_over(first)
+        return share if share.kernel is kernel else None
+
+
+def merge_by_name(first: MetricSets, second: MetricSets) -> MetricSets:
+    """Add the metrics of `second` whose names are new, such as all but `process_open_fds`."""
+    names = {each.name for each in first.values()}
+    return first | {key: each for key, each in second.items() if each.name not in names}
+
+
+def client_counts() -> MetricSets:
+    """Return the counters, histograms and summaries of `prometheus_client`."""
+    return _read_all(_client_readers(counts=True), has_state=False)
+
+
+def client_metrics() -> MetricSets:
+    """Return everything in the default registry of `prometheus_client`. This may block."""
+    return client_counts() | _read_all(_client_readers(counts=False), has_state=False)
+
+
+def _client_readers(*, counts: bool) -> list[Callable[[], MetricSets]]:
+    """Return a function for each of the default registry's counting, or other, collectors."""
+    client: Any = sys.modules.get("prometheus_client")
+    # Another thread may be in the middle of importing the package.
+    if not all(hasattr(client, name) for name in ("REGISTRY", "Counter", "Histogram", "Summary")):
+        return []
+    # In multiprocess mode, each metric object still holds the values of its own process. The
+    # collector that merges the files of all workers would count them once per worker.
+    multiprocess = sys.modules.get("prometheus_client.multiprocess")
+    merged = getattr(multiprocess, "MultiProcessCollector", ())
+    counting = (client.Counter, client.Histogram, client.Summary)
+    # The public `collect` can neither skip a collector nor continue after one has failed.
+    collectors = list(getattr(client.REGISTRY, "_collector_to_names", [client.REGISTRY]))
+    return [
+        partial(_read_collector, each, is_cumulative=counts)
+        for each in collectors
+        if isinstance(each, counting) == counts and not isinstance(each, merged)
+    ]
+
+
+def _read_source(source: Source) -> MetricSets:
+    return from_families(map(registry._with_labels, source()), may_accumulate=False)
+
+
+def _read_collector(collector: Any, *, is_cumulative: bool) -> MetricSets:
+    return {each.key: each for each in _convert(collector.collect(), is_cumulative=is_cumulative)}
+
+
+def _convert(families: Iterable[Any], *, is_cumulative: bool) -> Iterator[SeriesSet]:
+    for family in families:
+        name = family.name + "_info" * (family.type == "info")
+        series: dict[Any, Any] = {
+            series_key(each.name.removeprefix(name), (registry._labels | each.labels).items()): (
+                float(each.value)
+            )
+            for each in family.samples
+            # A creation time would announce a reset whenever a worker is recycled.
+            if each.name.startswith(name) and each.name != f"{name}_created"
+        }
+        kind: Any = _KINDS.get(family.type, "untyped")
+        yield SeriesSet(name, kind, family.documentation, series, is_cumulative)
+
+
+_has_logged = False
+
+
+def _read_all(readers: list[Callable[[], MetricSets]], *, has_state: bool = True) -> MetricSets:
+    """Run every reader, even if some fail. With `has_state`, report that as a metric."""
+    global _has_logged
+    found: MetricSets = {}
+    is_up = True
+    for read in readers:
+        try:
+            for key, each in read().items():
+                known = found.get(key)
+                found[key] = replace(each, series=known.series | each.series) if known else each
+        except Exception:
+            is_up = False
+            if not _has_logged:
+                _has_logged = True
+                _logger.exception(
+                    "a metrics collector raised an exception, so its metrics are missing; further "
+                    "failures only set microos_collector_up to 0"
+                )
+    return found | collector_states({"application": is_up}) if has_state else found

@@ -1,0 +1,227 @@
+"""Reports a node's metrics to the cluster, and collects the cluster's metrics for the node.
+
+    scrape or query ─▶ any node ─▶ every node's report ─▶ ledger    (`_gather.py`)
+    checkpoint, shutdown ─▶ a member ─▶ ledger                      (`_ledger.py`)
+
+A client has a member respond to its scrapes, because it doesn't hold the state that cluster-level
+metrics describe. An untrusted client also needs one for its queries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from math import inf
+from typing import TYPE_CHECKING
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from microos._base.clock import SystemClock
+from microos._base.codec import encode_in_order
+from microos._base.types import NodeId, is_untrusted
+from microos._cluster.calls.broadcast import RELAY_MARGIN, ClusterQuery, relayed_timeout
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._security.access import on_behalf_of
+from microos._telemetry.metric_registry import registry
+from microos._telemetry.span_recorder import INTERNAL
+from microos.errors import MicroosError, UnauthorizedError, UnavailableError
+from microos.gossip.members import GossipMember
+from microos.metrics._process import ProcessShare, claim_share, merge_by_name
+from microos.metrics._reports import (
+    STORED_FACTOR,
+    ClusterReport,
+    InstanceMetrics,
+    MetricReport,
+    MetricRequest,
+    MetricSets,
+    decode_cluster_report,
+    decode_report,
+    decode_request,
+    downscale,
+    from_families,
+)
+
+if TYPE_CHECKING:
+    from microos.kv._kv import Kv
+    from microos.metrics._ledger import MetricLedger
+
+CHECKPOINT_TIMEOUT = 1.5
+"""Seconds for one attempt to store a checkpoint."""
+
+ATTEMPTS = 3
+"""The number of members that a client tries, or the number of times that a member tries."""
+
+REUSE_TIME = 0.5
+"""Seconds for which Prometheus gets the same report again.
+
+The targets of a job write to the same series, with the time at which each scrape began. If two
+scrapes overlap, the later one could otherwise carry the earlier value, which looks like a reset.
+"""
+
+
+class MetricReporter:
+    """One node's part in cluster-wide metrics."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        kv: Callable[[], Kv],
+        services: Sequence[str],
+        siblings: Callable[[], Sequence[Kernel] | None],
+        gather_endpoint: str,
+        checkpoint_endpoint: str,
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._kv = kv
+        self._gather_endpoint, self._checkpoint_endpoint = gather_endpoint, checkpoint_endpoint
+        self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
+        self._sequence = 0
+        self._reusable = -inf, b""
+        self._share: ProcessShare | None = None
+        self._siblings = siblings
+
+    @cached_property
+    def _ledger(self) -> MetricLedger:
+        from microos.metrics._ledger import BUCKET, MetricLedger  # Most clients never need it.
+
+        return MetricLedger(self._kernel, self._kv()._internal_bucket(BUCKET, bytes))
+
+    # This node's own metrics.
+
+    def _process_share(self) -> ProcessShare | None:
+        """Return the metrics of the process, unless another of its nodes reports them."""
+        kernel = self._kernel
+        siblings, cluster_id = self._siblings(), kernel.local.cluster_id
+        if siblings is None:
+            return None
+        if cluster_id:
+            first = next((each for each in siblings if each.local.cluster_id == cluster_id), kernel)
+            self._share = claim_share(kernel, first)
+        elif self._share is None and len(siblings) <= 1:
+            self._share = ProcessShare()
+        return self._share
+
+    def _report(self, request: MetricRequest, computed: MetricSets) -> MetricReport:
+        kernel = self._kernel
+        metrics = from_families(map(registry._with_labels, kernel.telemetry.metrics.collect()))
+        for key, each in metrics.items():
+            if each.name.startswith("microos_queue_"):
+                # There is a queue for each pair of nodes, and nearly all of them are empty.
+                series = {
+                    (suffix, labels): value
+                    for (suffix, labels), value in each.series.items()
+                    if value or not dict(labels)["queue"].startswith("links.")
+                }
+                metrics[key] = replace(each, series=series)
+        if share := self._process_share():
+            metrics = merge_by_name(metrics, share.counts(request.select))
+        metrics = request.select(merge_by_name(metrics, computed))
+        if request.purpose not in ("query", "application"):
+            metrics = downscale(metrics, STORED_FACTOR)
+        self._sequence += 1
+        metrics = {key: replace(each, sequence=self._sequence) for key, each in metrics.items()}
+        role = "client" if kernel.settings.client else "node"
+        group = "".join(self._services[:1]) or kernel.settings.name or role
+        local = kernel.local
+        return MetricReport(local.node_id, local.boot, local.name, self._services, group, metrics)
+
+    async def respond(self, call: IncomingCall) -> bytes:
+        """Serve `METRICS`."""
+        request, share = decode_request(call.body), self._process_share()
+        computed = await share.callbacks((call.deadline - self._clock.now()) / 2) if share else {}
+        if request.purpose != "prometheus":
+            return encode_in_order(self._report(request, computed))
+        if self._clock.now() > self._reusable[0] + REUSE_TIME:
+            self._reusable = self._clock.now(), encode_in_order(self._report(request, computed))
+        return self._reusable[1]
+
+    def attribute(self, data: bytes | Raw, client: GossipMember) -> Raw:
+        """Label an untrusted client's report with its real identity, and services it may run."""
+        report = decode_report(memoryview(data))
+        may_run = partial(self._kernel.members.may_announce, client.node_id)
+        services = tuple(filter(may_run, report.services))
+        group = "".join(services[:1]) or "client"
+        identity = client.node_id, client.boot, client.name
+        own = MetricReport(*identity, services, group, report.metrics, report.is_final)
+        return Raw(encode_in_order(own))
+
+    # Checkpoints.
+
+    async def checkpoint(self, *, is_final: bool) -> bool:
+        """Add this node's counts to the ledger, and return whether that succeeded."""
+        kernel = self._kernel
+        report = replace(self._report(MetricRequest("checkpoint"), {}), is_final=is_final)
+        members = self._members() if kernel.settings.client else [kernel.node_id] * ATTEMPTS
+        for node_id in members:
+            deadline = self._clock.now() + CHECKPOINT_TIMEOUT
+            with suppress(MicroosError):
+                if kernel.settings.client:
+                    body = encode_in_order(report)
+                    await kernel.calls.attempt(node_id, self._checkpoint_endpoint, body, deadline)
+                else:
+                    await self._record(report, deadline)
+                return True
+        return False
+
+    async def _record(self, report: MetricReport, deadline: float) -> None:
+        span = self._kernel.telemetry.recorder.span(INTERNAL, "metrics")
+        with on_behalf_of(None), span, self._clock.timeout_at(deadline):
+            return await self._ledger.record(report, CHECKPOINT_TIMEOUT)
+        raise UnavailableError("the metrics were not stored in time; try another member")
+
+    async def record_for_client(self, call: IncomingCall) -> bytes:
+        """Serve `CHECKPOINT`, which needs no scope because a client only describes itself."""
+        data: bytes | Raw = call.body
+        if is_untrusted(call.caller):
+            client = next((m for m in self._kernel.members.all() if m.node_id == call.caller), None)
+            if client is None:
+                raise UnavailableError("this member doesn't know the client yet; retry shortly")
+            data = self.attribute(data, client)
+        await self._record(decode_report(memoryview(data)), call.deadline)
+        return b""
+
+    def _members(self) -> list[NodeId]:
+        members = [self._kernel.log.followed, *self._kernel.members.with_log()]
+        return [NodeId(each) for each in dict.fromkeys(members) if each is not None][:ATTEMPTS]
+
+    # The cluster's metrics.
+
+    async def gather(
+        self, query: ClusterQuery[Raw], request: MetricRequest, timeout: float
+    ) -> ClusterReport:
+        """Collect the cluster's metrics. The caller must have authorized the request."""
+        kernel = self._kernel
+        if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
+            for node_id in self._members():
+                deadline = self._clock.now() + 2 * timeout + RELAY_MARGIN
+                body = encode_in_order(request)
+                try:
+                    reply = await kernel.calls.attempt(
+                        node_id, self._gather_endpoint, body, deadline
+                    )
+                    return decode_cluster_report(reply.body)
+                except UnauthorizedError:
+                    raise
+                except MicroosError:
+                    continue
+            # Without the cluster-level metrics, a scrape would look like an all-clear.
+            raise UnavailableError("no member responded; retry when this node is ready")
+        from microos.metrics._gather import MetricGathering
+
+        report = await MetricGathering(kernel, self._ledger, request, timeout).run(query)
+        if not isinstance(self._clock, SystemClock):
+            # Simulated nodes share the process, whose state must not influence their messages.
+            shared = request.select(from_families(registry.collect(has_sources=False)))
+            report.instances.append(InstanceMetrics("simulation", "", shared))
+        return report
+
+    async def gather_for_client(self, query: ClusterQuery[Raw], call: IncomingCall) -> bytes:
+        """Serve `GATHER`."""
+        if is_untrusted(call.caller):
+            query.authorize()
+        timeout = relayed_timeout(self._kernel, call) / 2
+        return encode_in_order(await self.gather(query, decode_request(call.body), timeout))

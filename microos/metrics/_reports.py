@@ -1,0 +1,246 @@
+"""The form in which metrics travel between nodes, and the arithmetic that combines them.
+
+Unlike in a `MetricFamily`, each series carries its own label names, because two versions of an
+application may declare the same metric with different labels.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base.codec import Decoder
+from microos._base.types import BootId, NodeId
+from microos._telemetry.distribution import FACTOR, Distribution
+from microos._telemetry.metric_registry import MetricFamily
+
+STORED_FACTOR = 16
+"""The resolution of stored histograms: a quarter of the size, with quantiles within 2.2%."""
+
+PLATFORM_PREFIXES = ("microos_", "process_", "python_")
+"""The prefixes of the metrics that the application didn't declare."""
+
+MetricKind = Literal["counter", "gauge", "histogram", "summary", "untyped"]
+
+SeriesKey = tuple[str, tuple[tuple[str, str], ...]]
+"""A suffix of the metric name, such as `_total`, and the labels, sorted by name."""
+
+SeriesValue = float | Distribution
+
+
+class SeriesSet(msgspec.Struct, frozen=True, array_like=True):
+    """The series of one metric."""
+
+    name: str
+    kind: MetricKind
+    help: str
+    series: dict[SeriesKey, SeriesValue]
+    is_cumulative: bool
+    """Whether the values count what one process did, so that its successor continues them."""
+    powers: tuple[int, int] = (0, 0)
+    sequence: int = 0
+    """Orders the reports of one process, which may reach the ledger through different nodes."""
+
+    @property
+    def key(self) -> str:
+        """Keeps metrics apart that have the same name but different types."""
+        return f"{self.name} {self.kind}"
+
+
+MetricSets = dict[str, SeriesSet]
+"""Metrics by `SeriesSet.key`."""
+
+
+class MetricRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Selects the metrics to collect."""
+
+    purpose: Literal["query", "application", "scrape", "prometheus", "checkpoint"]
+    """`prometheus` is a scrape by a server that stores the samples, as opposed to `curl`."""
+    name: str = ""
+    """The only metric that a `query` needs."""
+
+    @property
+    def is_scrape(self) -> bool:
+        return self.purpose in ("scrape", "prometheus")
+
+    def select(self, metrics: MetricSets) -> MetricSets:
+        """Return the requested ones of `metrics`."""
+        if self.purpose == "query":
+            return {key: each for key, each in metrics.items() if each.name == self.name}
+        if self.purpose == "application":
+            return {k: v for k, v in metrics.items() if not v.name.startswith(PLATFORM_PREFIXES)}
+        return cumulative(metrics) if self.purpose == "checkpoint" else metrics
+
+
+class MetricReport(msgspec.Struct, frozen=True, array_like=True):
+    """What one node has recorded since it started."""
+
+    node_id: NodeId
+    boot: BootId
+    node: str
+    services: tuple[str, ...]
+    group: str
+    """The name that the node's instance slot starts with."""
+    metrics: MetricSets
+    is_final: bool = False
+
+    @property
+    def reporter(self) -> str:
+        """Identifies this run of the node."""
+        return f"{self.node_id} {self.boot}"
+
+
+class InstanceMetrics(msgspec.Struct, frozen=True, array_like=True):
+    """The metrics of an instance slot, including the counts of its former processes."""
+
+    instance: str
+    service: str
+    metrics: MetricSets
+    node: str = ""
+    """The node that holds the slot, or an empty string if the slot is vacant."""
+    services: tuple[str, ...] = ()
+    is_up: bool = False
+    """Whether that node responded."""
+
+
+class ClusterReport(msgspec.Struct, frozen=True, array_like=True):
+    """The metrics of the whole cluster."""
+
+    instances: list[InstanceMetrics]
+    missing: tuple[str, ...]
+    has_ledger: bool
+    """Whether the counts of exited processes could be read and are up to date."""
+    cluster: MetricSets = {}
+    """The metrics that describe the cluster rather than a process."""
+
+    def samples(self) -> Iterator[tuple[dict[str, str], SeriesValue]]:
+        """Yield the labels and the value of each instance's series, for adding them up."""
+        for instance in self.instances:
+            for each in instance.metrics.values():
+                for (suffix, labels), value in each.series.items():
+                    if isinstance(value, Distribution):
+                        yield dict(labels), upscale(value)
+                    elif suffix not in ("_bucket", "_sum") and "quantile" not in dict(labels):
+                        yield dict(labels), value
+
+
+decode_request: Decoder[MetricRequest] = Decoder(MetricRequest)
+decode_report: Decoder[MetricReport] = Decoder(MetricReport)
+decode_cluster_report: Decoder[ClusterReport] = Decoder(ClusterReport)
+
+
+def series_key(suffix: str, labels: Iterable[tuple[str, object]]) -> SeriesKey:
+    """Return the key of a series, replacing characters that can't be encoded."""
+    pairs = ((name, str(value).encode(errors="replace").decode()) for name, value in labels)
+    return suffix, tuple(sorted(pairs))
+
+
+def from_families(families: Iterable[MetricFamily], *, may_accumulate: bool = True) -> MetricSets:
+    """Convert what a registry has collected."""
+    found = {}
+    for family in families:
+        kind = family.kind if family.kind in ("counter", "gauge", "histogram") else "untyped"
+        suffix = "_total" if kind == "counter" else ""
+        series: dict[SeriesKey, SeriesValue] = {
+            series_key(suffix, zip(family.label_names, labels, strict=True)): (
+                value if isinstance(value, Distribution) else float(value)
+            )
+            for labels, value in family.samples
+        }
+        is_cumulative = may_accumulate and kind in ("counter", "histogram")
+        each = SeriesSet(family.name, kind, family.help, series, is_cumulative, family.powers)  # type: ignore[arg-type]
+        found[each.key] = each
+    return found
+
+
+def collector_states(states: dict[str, bool]) -> MetricSets:
+    """Return `microos_collector_up`, given whether each collector succeeded."""
+    series: dict[SeriesKey, SeriesValue] = {
+        series_key("", [("collector", name)]): float(is_up) for name, is_up in states.items()
+    }
+    help = "1 if this source of metrics was read, or 0 if its metrics are missing."
+    found = SeriesSet("microos_collector_up", "gauge", help, series, is_cumulative=False)
+    return {found.key: found}
+
+
+def cumulative(metrics: MetricSets) -> MetricSets:
+    """Return the metrics that outlive their process."""
+    return {key: each for key, each in metrics.items() if each.is_cumulative}
+
+
+def downscale(metrics: MetricSets, factor: int) -> MetricSets:
+    """Reduce the resolution of histograms to `factor` buckets per power of two."""
+
+    def reduce(value: SeriesValue) -> SeriesValue:
+        if not isinstance(value, Distribution) or value.factor <= factor:
+            return value
+        reduced = Distribution(factor=factor)
+        reduced.merge(value)
+        return reduced
+
+    return {
+        key: replace(each, series={k: reduce(v) for k, v in each.series.items()})
+        if each.kind == "histogram"
+        else each
+        for key, each in metrics.items()
+    }
+
+
+def upscale(value: Distribution, factor: int = FACTOR) -> Distribution:
+    """Return a copy with `factor`, so that a merge doesn't downscale more precise histograms."""
+    ratio = max(1, factor // value.factor)
+    buckets = {index * ratio + ratio // 2: count for index, count in value.buckets.items()}
+    return Distribution(buckets, value.factor * ratio, value.not_positive, value.sum)
+
+
+def add_values(first: SeriesValue, second: SeriesValue) -> SeriesValue:
+    """Return the sum of two values, or the second if their types differ."""
+    if isinstance(first, Distribution) and isinstance(second, Distribution):
+        total = upscale(first, second.factor)
+        total.merge(second if second.factor >= total.factor else upscale(second, total.factor))
+        return total
+    return first + second if isinstance(first, float) and isinstance(second, float) else second
+
+
+def add(parts: Iterable[MetricSets]) -> MetricSets:
+    """Sum metrics series by series. The last part's help text and bucket range apply."""
+    total: MetricSets = {}
+    for metrics in parts:
+        for key, each in metrics.items():
+            if key not in total:
+                total[key] = each
+                continue
+            series = dict(total[key].series)
+            for labels, value in each.series.items():
+                series[labels] = add_values(series[labels], value) if labels in series else value
+            total[key] = replace(each, series=series)
+    return total
+
+
+def subtract(metrics: MetricSets, baseline: MetricSets) -> MetricSets:
+    """Return what has been recorded since `baseline`."""
+    result = dict(metrics)
+    for key, before in baseline.items():
+        if (each := metrics.get(key)) is not None:
+            series = {k: _since(v, before.series.get(k)) for k, v in each.series.items()}
+            result[key] = replace(each, series=series)
+    return result
+
+
+def _since(value: SeriesValue, before: SeriesValue | None) -> SeriesValue:
+    """Return the growth of a value, or the value itself if it has been reset in the meantime."""
+    if isinstance(value, float) and isinstance(before, float):
+        return value - before if value >= before else value
+    if not isinstance(value, Distribution) or not isinstance(before, Distribution):
+        return value
+    scaled = Distribution(factor=value.factor)
+    scaled.merge(before)
+    if value.not_positive < scaled.not_positive or any(
+        value.buckets.get(index, 0) < count for index, count in scaled.buckets.items()
+    ):
+        return value
+    counts = {index: count - scaled.buckets.get(index, 0) for index, count in value.buckets.items()}
+    buckets = {index: count for index, count in counts.items() if count}
+    not_positive = value.not_positive - scaled.not_positive
+    return Distribution(buckets, value.factor, not_positive, value.sum - scaled.sum)
