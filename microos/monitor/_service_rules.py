@@ -142,6 +142,8 @@ def _total(parts: Iterable[CallStatistics]) -> CallStatistics:
 
 
 def _describe_errors(calls: CallStatistics, target: str) -> str:
+    if calls.count == 1:
+        return f"the last call to {target} failed"
     if calls.count < 4 * CALLS_MIN:  # A percentage would suggest more precision than there is.
         return f"{calls.errors} of the last {calls.count} calls to {target} failed"
     return f"{calls.errors / calls.count:.0%} of calls to {target} are failing"

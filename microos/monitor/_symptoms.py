@@ -24,8 +24,8 @@ ITEMS_MAX = 64
 """The maximum number of symptoms of each kind in a report."""
 
 REPORTED_EVENTS = {
-    "links.files_exhausted": 600.0,
-    "node.loop_blocked": 600.0,
+    "links.files_exhausted": 90.0,
+    "node.loop_blocked": 60.0,
     "node.threads_stuck": 600.0,
     "auth.no_token": 15.0,  # It is logged again on every retry.
 }

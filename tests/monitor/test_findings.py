@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,16 +13,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+import microos
+from microos._base.codec import encode
 from microos._cluster.membership.ring_membership import RingAdvert
 from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
+from microos.metrics._traffic import CallStatistics
 from microos.monitor import Finding
 from microos.monitor._engine import diagnose
 from microos.monitor._monitor import ResourceUsage, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
+from microos.monitor._recent_calls import RecentCalls
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
-from microos.monitor._symptoms import Symptoms, reported_lines
+from microos.monitor._symptoms import Symptoms, read_symptoms, reported_lines
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.acceptance.test_kv import ready
 from tests.admin.nodes import FakeNode
@@ -224,7 +229,7 @@ def test_a_missing_token_is_reported_only_while_the_node_keeps_logging_it() -> N
     lines = tuple(LogLine(0.0, "warning", "microos", event, {}, node="c") for event in events)
 
     assert reported_lines(lines, 10.0) == lines[:2]
-    assert reported_lines(lines, 60.0) == lines[1:2]
+    assert reported_lines(lines, 30.0) == lines[1:2]
 
 
 def test_the_queried_node_may_have_the_wrong_clock() -> None:
@@ -328,3 +333,76 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
             assert "durable=True" in finding.advice
 
     run_cluster(scenario, size)
+
+
+def test_the_guide_lists_every_check() -> None:
+    root = Path(microos.__file__).parent
+    rules = "".join(path.read_text("utf-8") for path in root.glob("monitor/_*_rules.py"))
+    guide = (root.parent / "docs/packages/monitor.md").read_text("utf-8")
+    table = guide.partition("| Check | Level |")[2].partition("\n\n")[0]
+
+    checks = re.findall(r'\bFinding\(\s*"(\w+)"', rules)
+
+    assert len(checks) == len(re.findall(r"\bFinding\(", rules))
+    assert sorted(set(checks)) == sorted(re.findall(r"^\| `(\w+)`", table, re.MULTILINE))
+
+
+def calls(*seconds: float, errors: int = 0, age: int = 0) -> dict[int, CallStatistics]:
+    """Return a series with one data point."""
+    point = CallStatistics(errors)
+    for each in seconds:
+        point.durations.add(each)
+    return {int(NOW) - age: point}
+
+
+def problems(**recent: Any) -> list[str]:
+    return [
+        f"{e.level}: {e.problem}" for e in diagnose(replace(HEALTHY, calls=RecentCalls(**recent)))
+    ]
+
+
+def test_error_rates_are_judged_by_endpoint_and_over_a_window_that_suits_the_traffic() -> None:
+    busy, broken = calls(*[0.01] * 1000), calls(*[0.01] * 5, errors=5)
+    earlier = calls(0.01, errors=1, age=40)
+
+    assert problems(endpoints={"shop.price": busy, "shop.refund": broken}) == [
+        "critical: 5 of the last 5 calls to shop.refund failed"
+    ]
+    assert problems(endpoints={"shop.refund": earlier}) == [
+        "warning: the last call to shop failed: shop.refund"
+    ]
+    assert problems(endpoints={"shop.refund": earlier | busy}) == []
+    assert problems(endpoints={"shop.price": calls(*[0.01] * 1000, errors=9)}) == []
+
+
+@pytest.mark.parametrize(
+    ("own", "siblings", "is_slow"),
+    [
+        ([0.3] * 3, [0.01] * 20, True),
+        ([0.3] * 2, [0.01] * 20, False),  # Too few calls.
+        ([0.01] * 20, [0.001] * 20, False),  # Too small a difference.
+        ([0.3] * 20, [0.3] * 20, False),  # The whole service is slow.
+        ([0.3] * 3, [0.01] * 15 + [0.3] * 5, False),  # Some calls are expensive everywhere.
+    ],
+)
+def test_only_an_outlier_is_a_slow_instance(
+    own: list[float], siblings: list[float], is_slow: bool
+) -> None:
+    found = problems(instances={"shop@a": calls(*own), "shop@b": calls(*siblings)})
+
+    assert [each.partition(": calls")[0] for each in found] == [
+        "warning: shop is slow on a"
+    ] * is_slow
+
+
+def test_what_could_not_be_read_is_reported() -> None:
+    found = only_finding(lambda seen: replace(seen, unknown={"the consumer groups": "timed out"}))
+
+    assert found.problem == "the state of the consumer groups is unknown: timed out"
+
+
+def test_an_untrusted_client_cannot_accuse_other_hosts() -> None:
+    report = encode(Symptoms(rejected=(("10.0.0.7", "plain", 1.0),)))
+
+    assert read_symptoms(report, is_trusted=False) == Symptoms()
+    assert read_symptoms(b"\xc1", is_trusted=True) is None

@@ -198,7 +198,7 @@ class Deployment:
     def _await_findings(self, are_expected: Callable[[list[str]], bool], what: str) -> None:
         def check() -> None:
             findings = [f"{each['problem']}: {each['advice']}" for each in self._cli("doctor")]
-            # A busy test machine causes this one, and doctor reports it for ten minutes.
+            # A busy test machine causes this one, and doctor reports it for a minute.
             findings = [finding for finding in findings if "node.loop_blocked" not in finding]
             if not are_expected(findings):
                 raise UnavailableError("\n".join(findings) or "no findings")

@@ -54,7 +54,8 @@ function Alert({ alert: { level, title, text, advice, since, links, history }, i
       <div>
         <h2 class=${isFirst ? "sr" : null}>${title}</h2>
         <p>
-          <${AlertText} text=${text} advice=${advice} />${" "}
+          <${AlertText} text=${text} advice=${advice} />
+          ${" "}
           <span class="dim nowrap">Since ${formatTime(since)}, ${formatAge(since)}.</span>
         </p>
         <div class="do">
@@ -148,7 +149,9 @@ function KeyMetrics({ metrics, store: { slots, fully_replicated }, raft }) {
 function MapSection({ map }) {
   const [showAll, setShowAll] = useState(false);
   const count = map?.services.length;
-  const subset = map?.services.every(({ health }) => health === "ok") ? "Busiest services " : "Services with alerts ";
+  const subset = map?.services.every(({ health }) => health === "ok")
+    ? "Busiest services "
+    : "Services with alerts ";
   const toggle = html`
     <span class="right soft">
       <span class="mid">${!showAll && subset}</span>
