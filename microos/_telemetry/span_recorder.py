@@ -228,11 +228,14 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
         """
         if any(attempt.id == self._id + number for attempt in self._attempts):
             return  # It failed while a hedge was in flight.
-        started = max(self._started, self._trace.recorder.now() - took)
+        now = self._trace.recorder.now()
+        took = min(took, now - self._started)
         text, is_failure = (error, False) if isinstance(error, str) else _describe(error)
         self._trace.is_retained |= is_failure
         is_rejected = _is_rejection(text, is_failure=is_failure)
-        self._attempts += (CallAttempt(self._id + number, node, started, took, text, is_rejected),)
+        self._attempts += (
+            CallAttempt(self._id + number, node, now - took, took, text, is_rejected),
+        )
 
     def _end(self, error: BaseException | None = None) -> None:
         """End the span. Don't call this directly if the span is used as a context manager."""

@@ -186,6 +186,8 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 continue
             typical, usual = own.durations.quantile(0.5), median_low(others)
             if typical > max(snapshot.thresholds.slow_factor * usual, usual + SLOW_MARGIN):
+                filters = f"service={quote(service)}&node={quote(name)}&min_ms={500 * typical:.0f}"
+                traces = FindingLink("Slow traces", f"#/traces?{filters}")
                 yield Finding(
                     "slow_instance",
                     "warning",
@@ -194,7 +196,7 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                     f"{service} is slow on {name}: calls typically take {1000 * typical:.0f} ms, "
                     f"while 90% take less than {max(1, 1000 * usual):.0f} ms on its siblings",
                     f"check the CPU, the logs and the dependencies of {name}, or restart it",
-                    links=(subject_link("service", service), subject_link("node", name)),
+                    links=(traces, subject_link("service", service), subject_link("node", name)),
                 )
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, zip_longest
+from math import inf
 from typing import Any
 
 from msgspec.structs import replace
@@ -312,9 +313,14 @@ def propose(
         if query.since <= summary.time <= query.until
         and all((results := _check(query, digest, summary))[:1])
     ]
-    spans = [span for span in recorder.spans if not span._trace.is_internal]
+    spans = recorder.spans
     first, *others = filters or [_starts_request]
-    times = {s._trace.id: s._started + s._trace.clock_offset for s in spans if first(s)}
+    # The usual search can stop long before the end of the buffer.
+    count = 2 * limits.TRACE_RESULTS_MAX if not others and query.until == inf else inf
+    matching = _of_first_traces(
+        (s for s in reversed(spans) if not s._trace.is_internal and first(s)), count
+    )
+    times = {span._trace.id: span._started + span._trace.clock_offset for span in matching}
     complete = set(times)
     for accept in others:
         complete = {s._trace.id for s in spans if s._trace.id in complete and accept(s)}
@@ -327,6 +333,17 @@ def propose(
     # A trace may have started before `until` even though the matching span didn't.
     late = sorted((each for each in buffered if each[1] > query.until), key=lambda each: each[1])
     return [each for group in (*newest, late) for each in group[: limits.TRACE_RESULTS_MAX]]
+
+
+def _of_first_traces(spans: Iterable[OpenSpan], count: float) -> Iterator[OpenSpan]:
+    """Yield the first span of each of the first `count` traces."""
+    seen: set[bytes] = set()
+    for span in spans:
+        if span._trace.id not in seen:
+            seen.add(span._trace.id)
+            yield span
+            if len(seen) == count:
+                return
 
 
 def _starts_request(span: OpenSpan) -> bool:

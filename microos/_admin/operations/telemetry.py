@@ -304,12 +304,13 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
             notes.append(span["error"])
         for note in notes:
             yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
-    yield from _show_tracebacks([row["span"] for row in rows], trace["cause"])
+    yield from _show_tracebacks(rows, trace["cause"])
     yield from missing_notice(trace["missing"])
 
 
-def _show_tracebacks(spans: list[Any], cause: str) -> Output:
+def _show_tracebacks(rows: list[Any], cause: str) -> Output:
     """Show each distinct traceback once, with that of the cause last."""
+    spans = [{**row["span"], "status": row["status"]} for row in rows]
     # The traceback of an enclosing span on the same node only adds outer frames.
     raised = {(s.get("parent"), s["node"]) for s in spans if s.get("traceback")}
     distinct = {
@@ -318,8 +319,9 @@ def _show_tracebacks(spans: list[Any], cause: str) -> Output:
         if span.get("traceback") and (span["id"], span["node"]) not in raised
     }
     for span in sorted(distinct.values(), key=lambda span: span["id"] == cause):
+        note = " (retried)" if span["status"] == "retried" else ""
         yield ""
-        yield escape_for_terminal(f"{span['kind']} {span['name']} on {span['node']}:")
+        yield escape_for_terminal(f"{span['kind']} {span['name']} on {span['node']}{note}:")
         for line in span["traceback"].splitlines():
             yield escape_for_terminal(f"  {line}".rstrip())
 

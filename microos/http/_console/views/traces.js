@@ -369,7 +369,7 @@ function Traceback({ span }) {
     ref.current.scrollTop = ref.current.scrollHeight;
   }, [span.id]);
   return html`
-    <section class="sec">
+    <section class="sec" style="margin-bottom:1.5rem">
       <h2>Traceback of ${span.name} on ${span.node}</h2>
       <pre ref=${ref} class="code wrap break traceback" tabindex="0">${span.traceback}</pre>
     </section>
