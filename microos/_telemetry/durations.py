@@ -12,9 +12,9 @@ Every error rate in microos is derived from this label.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from typing import NamedTuple
 
 from microos._base import shared_state
 from microos._base.exceptions import unwrap_group
@@ -30,7 +30,7 @@ OK, REJECTED, FAILED = "ok", "rejected", "failed"
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
 
-BATCH_SIZE = 500
+BATCH_SIZE = 256
 """Durations are added to the histogram in batches of this size, to reduce per-call overhead."""
 
 LOCK_TIMEOUT = 0.5
@@ -43,6 +43,16 @@ These aren't measured, because storing telemetry would then produce more telemet
 """
 
 Labels = tuple[str, ...]
+
+
+class _ErrorKey(NamedTuple):
+    name: str | Labels
+    outcome: str
+    error: str
+
+
+_BufferKey = str | Labels | _ErrorKey
+"""Successful operations are buffered under their name alone, which is the cheapest to look up."""
 
 
 def outcome_of(error: BaseException) -> str:
@@ -66,8 +76,8 @@ class SpanDurations(Histogram):
 
     def __init__(self, registry: Registry, name: str, help: str, *labels: str) -> None:
         self._has_names = bool(labels)
-        self._new: deque[tuple[str | Labels, tuple[str, str] | None, float]] = deque()
-        """The name, error labels and duration of each buffered span. Any thread may append."""
+        self._buffers: dict[_BufferKey, list[float]] = {}
+        """The durations that haven't been merged yet. Any thread may append."""
         self._recent: dict[Labels, Distribution] = {}
         super().__init__(name, help, [*labels, "outcome", "error"], registry=registry)
 
@@ -79,11 +89,23 @@ class SpanDurations(Histogram):
             error: The exception that ended the operation, or None if it succeeded.
             duration: The duration in seconds.
         """
-        self._new.append((name, None if error is None else _error_labels(error), duration))
-        if len(self._new) >= BATCH_SIZE:
+        key = name if error is None else _ErrorKey(name, *_error_labels(error))
+        try:
+            buffer = self._buffers[key]
+        except KeyError:
+            buffer = self._add_buffer(key)
+        buffer.append(duration)
+        if len(buffer) >= BATCH_SIZE:
             with self._locked(0.0) as is_locked:
                 if is_locked:
-                    self._flush()
+                    self._merge(key, buffer)
+
+    def _add_buffer(self, key: _BufferKey) -> list[float]:
+        if len(self._buffers) > 2 * SERIES_MAX:
+            with self._locked(0.0) as is_locked:
+                for old in list(self._buffers) if is_locked else ():
+                    self._merge(old, self._buffers.pop(old, []))
+        return self._buffers.setdefault(key, [])
 
     @contextmanager
     def _locked(self, timeout: float) -> Iterator[bool]:
@@ -96,22 +118,23 @@ class SpanDurations(Histogram):
                 shared_state.lock.release()
 
     def _flush(self) -> None:
-        """Merge the buffered durations into both the cumulative and the recent distributions."""
-        new, pop = defaultdict(list), self._new.popleft
-        with suppress(IndexError):
-            for _ in range(len(self._new)):
-                name, error, duration = pop()
-                new[name, error].append(duration)
-        for (name, error), durations in new.items():
-            if INTERNAL_BUCKET in name:
-                continue
-            names = (name,) if isinstance(name, str) else name
-            labels = (*(names if self._has_names else ()), *(error or (OK, "")))
-            found = Distribution.from_values(durations)
-            series = self._series.setdefault(_bounded(labels, self._series), HistogramSeries())
-            series._distribution.merge(found)
-            recent = _bounded(labels, self._recent)
-            self._recent.setdefault(recent, Distribution(factor=FACTOR)).merge(found)
+        for key, buffer in self._buffers.copy().items():
+            self._merge(key, buffer)
+
+    def _merge(self, key: _BufferKey, buffer: list[float]) -> None:
+        """Move a buffer's durations into both the cumulative and the recent distributions."""
+        durations = buffer[:]
+        del buffer[: len(durations)]  # Other threads may have appended more in the meantime.
+        name, outcome, error = key if isinstance(key, _ErrorKey) else (key, OK, "")
+        if not durations or INTERNAL_BUCKET in name:
+            return
+        names = (name,) if isinstance(name, str) else name
+        labels = (*(names if self._has_names else ()), outcome, error)
+        found = Distribution.from_values(durations)
+        series = self._series.setdefault(_bounded(labels, self._series), HistogramSeries())
+        series._distribution.merge(found)
+        recent = _bounded(labels, self._recent)
+        self._recent.setdefault(recent, Distribution(factor=FACTOR)).merge(found)
 
     def prune(self, is_obsolete: Callable[[Labels], bool]) -> None:
         """Delete the series that will never change again, to make room for new ones."""

@@ -98,7 +98,7 @@ class HistoryPoint(msgspec.Struct, array_like=True):
             own = self.calls.setdefault(kind, {})
             for name, calls in names.items():
                 # Keep the most recently used names last, where trimming spares them.
-                own[name] = own.pop(name, None) or CallStatistics()
+                own[name] = own.pop(name) if name in own else CallStatistics()
                 own[name].add(calls)
         self.cpu += other.cpu
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from microos._admin.cluster_view import TrafficSummary
 from microos._base.codec import encode_in_order
+from microos._base.limits import SERIES_MAX
 from microos._cluster.kernel import Kernel
 from microos._node.node import Node
 from microos._telemetry.distribution import Distribution
@@ -78,7 +79,7 @@ class Recorded:
             tasks=SimpleNamespace(on_start=lambda task: None),
             shutdown=SimpleNamespace(on_leave=lambda task: None),
         )
-        self.history = History(cast(Kernel, kernel), cast(Any, None), cast(Any, None), ())
+        self.history = History(cast(Kernel, kernel), cast(Any, None), cast(Any, None), tuple)
 
     def call(
         self, endpoint: str, error: BaseException | None = None, duration: float = 0.01
@@ -297,6 +298,17 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
 
     work = Work(1, 2)
     run_cluster(scenario, 3, seed=1, services=work)
+
+
+def test_failures_are_counted_beyond_the_cardinality_limit() -> None:
+    durations = SpanDurations(Registry(), "calls", "Calls.", "endpoint")
+    for number in range(3 * SERIES_MAX):
+        durations.add(f"shop.{number}", ValueError(), 0.1)
+
+    found = durations.take()
+
+    assert len(found) == len(durations.collect().samples) == SERIES_MAX + 1
+    assert found["overflow", "failed", "overflow"].count == 2 * SERIES_MAX
 
 
 def test_what_was_not_measured_is_none() -> None:
