@@ -22,6 +22,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -58,7 +59,7 @@ from microos.auth._messages import (
     StoredAccount,
     UpdateAccount,
 )
-from microos.errors import MicroosError, RejectedError, UnauthorizedError
+from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.event._group_machine import CommitOffsets, DeleteGroup, GroupMachine, JoinGroup
 from microos.http._endpoint import HttpCaller
 from microos.kv._durable import DurableGet, PollDurableChanges
@@ -178,6 +179,11 @@ def bucket(name: str, **options: Any) -> Resource:
             "kv.delete": other,
         },
     )
+
+
+async def force_release(node: Node) -> None:
+    with suppress(ConflictError):  # Only a request that was allowed reaches the state machine.
+        await node.sync.force_release("other", 1)
 
 
 def table(node: Node) -> Any:
@@ -307,13 +313,11 @@ RESOURCES = [
         [
             lambda node: hold(node.sync.lock("other")),
             lambda node: hold(node.sync.leader("other")),
-            lambda node: node.sync.force_release("other", 1),
+            force_release,
         ],
         {"locks": {}, "lock": {"name": "other"}, "unlock": {"name": "other", "fencing_token": 1}},
     ),
-    Resource(
-        "forced release", writes=[lambda node: node.sync.force_release("other", 1)], is_data=False
-    ),
+    Resource("forced release", writes=[force_release], is_data=False),
     Resource(
         "endpoint",
         [
@@ -794,6 +798,10 @@ def transports(operation: AdminOperation) -> list[type[AdminCaller]]:
 async def invoke(operation: AdminOperation, caller: AdminCaller, arguments: Any) -> Any:
     """Run an operation, and return its result or the items that it streams within a second."""
     items: list[Any] = []
+    if operation.name == "unlock":
+        with suppress(ConflictError):  # See `force_release`.
+            await operation.invoke(caller, arguments)
+        return None
 
     async def collect(item: Any) -> None:
         items.append(item)

@@ -1,4 +1,4 @@
-"""The console neither shows nor sends altered values, and releases only the lease that it showed."""
+"""The console never alters a value, and releases only the lease that it showed."""
 
 from __future__ import annotations
 

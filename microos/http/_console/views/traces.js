@@ -4,6 +4,7 @@ import { anchorAt, useWidth } from "../charts.js";
 import { useFilters, useRoute, useTimeRange } from "../context.js";
 import { formatAge, formatMs, formatTime, formatValue } from "../format.js";
 import { html } from "../html.js";
+import { exactEntries } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import {
@@ -384,7 +385,7 @@ function SpanDetail({ span }) {
       <div class="dim">${STATUS_NOTES[span.status]}</div>
     </dd>
   `;
-  const attributes = Object.entries(span.fields ?? {}).map(
+  const attributes = exactEntries(span.fields ?? {}).map(
     ([name, value]) => html`
       <dt>${name}</dt>
       <dd class="mono">${formatValue(value)}</dd>
