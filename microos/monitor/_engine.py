@@ -139,7 +139,7 @@ class HealthEngine:
     async def _evaluate(self, timeout: float) -> None:
         await self._settle()
         started, now = self._clock.now(), self._clock.wall()
-        recent = [each for each in self._snapshots if 0 < now - each.time < 4 * TREND_SPACING]
+        recent = [each for each in self._snapshots if 0 < now - each.time < 2 * TREND_SPACING]
         snapshot = await take_snapshot(self._node, timeout, recent[0] if recent else None)
         if not recent or now - recent[-1].time >= TREND_SPACING:
             self._snapshots.append(snapshot)

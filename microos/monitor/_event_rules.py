@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from microos.event._delegated import GroupInfo
+from microos.event._events import LAG_MAX
 from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
@@ -79,8 +80,10 @@ def _is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
     before = next((each for each in groups if each.name == group.name and each.lag), None)
     if before is None:
         return True
-    # The lag is capped, so a very large backlog shows its progress only in its age.
-    progress = max(1 - group.lag / before.lag, 1 - age / max(time - before.oldest, 1e-3))
+    if group.lag < LAG_MAX:
+        progress = 1 - (group.lag + 1) / before.lag  # A single handled event isn't a trend.
+    else:  # The lag is capped, so a very large backlog shows its progress only in its age.
+        progress = 1 - age / max(time - before.oldest, 1e-3)
     return progress < (snapshot.time - time) / CATCH_UP_TIME
 
 

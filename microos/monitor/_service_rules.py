@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from statistics import median_low
 from urllib.parse import quote
 
@@ -114,7 +115,8 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         names = failing[service]
         calls = _total(services[service][name] for name in names)
         if _is_failing(totals[service], rate):
-            problem = f"{_describe_errors(totals[service], service)}: {format_names(names)}"
+            problem = _describe_errors(totals[service], service)
+            problem += f": the errors come from {format_names(names)}"
         else:
             problem = _describe_errors(calls, format_names(names))
         traces = FindingLink("Failed traces", f"#/traces?errors=1&service={quote(service)}")
@@ -125,7 +127,10 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             service,
             problem,
             f"check the failed traces for the cause: `microos traces --failed --service {service}`",
-            min(_failing_since(snapshot.calls.endpoints[name], rate) for name in names),
+            min(
+                _since(snapshot.calls.endpoints[name], partial(_is_failing, rate=rate))
+                for name in names
+            ),
             (traces, subject_link("service", service)),
         )
 
@@ -149,15 +154,19 @@ def _describe_errors(calls: CallStatistics, target: str) -> str:
     return f"{calls.errors / calls.count:.0%} of calls to {target} are failing"
 
 
-def _failing_since(series: Series, rate: float) -> float:
-    """Return the start of the latest run of data points with failures."""
+def _since(series: Series, is_affected: Callable[[CallStatistics], bool]) -> float:
+    """Return the start of the latest run of affected data points, or 0 if there is none."""
     since = 0.0
     for begin in sorted(series, reverse=True):
-        if _is_failing(series[begin], rate) and (not since or since - begin <= WINDOW_MAX):
+        if is_affected(series[begin]) and (not since or since - begin <= WINDOW_MAX):
             since = begin
         elif since:
             break
     return since
+
+
+def _is_slow(calls: CallStatistics, limit: float) -> bool:
+    return calls.durations.quantile(0.5) > limit
 
 
 def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -185,7 +194,8 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             if own.count < SLOW_CALLS_MIN or not others:
                 continue
             typical, usual = own.durations.quantile(0.5), median_low(others)
-            if typical > max(snapshot.thresholds.slow_factor * usual, usual + SLOW_MARGIN):
+            limit = max(snapshot.thresholds.slow_factor * usual, usual + SLOW_MARGIN)
+            if typical > limit:
                 filters = f"service={quote(service)}&node={quote(name)}&min_ms={500 * typical:.0f}"
                 traces = FindingLink("Slow traces", f"#/traces?{filters}")
                 yield Finding(
@@ -196,7 +206,8 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                     f"{service} is slow on {name}: calls typically take {1000 * typical:.0f} ms, "
                     f"while 90% take less than {max(1, 1000 * usual):.0f} ms on its siblings",
                     f"check the CPU, the logs and the dependencies of {name}, or restart it",
-                    links=(traces, subject_link("service", service), subject_link("node", name)),
+                    _since(series, partial(_is_slow, limit=limit)),
+                    (traces, subject_link("service", service), subject_link("node", name)),
                 )
 
 

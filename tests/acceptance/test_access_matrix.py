@@ -355,6 +355,7 @@ RESOURCES = [
         [lambda node: node.monitor.checks(), lambda node: node.monitor.denials()],
         [
             lambda node: node.monitor.statistics(),
+            lambda node: node.monitor.findings(),
             lambda node: node.monitor._probe_network((), 2.5),
             lambda node: node.history.read(),
             lambda node: node.metrics.cluster("microos_ready"),

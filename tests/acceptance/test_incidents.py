@@ -140,9 +140,10 @@ def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> Non
                 assert later.since == found.since
             await shop.expect(within=62.0)
 
-            shop.delays[ONE] = 0.3
+            shop.delays[ONE], began = 0.3, shop.time
             [found] = await shop.expect("slow_instance")
             assert found.problem.startswith(f"shop is slow on {cluster[ONE].name}")
+            assert abs(found.since - began) <= 10
             shop.delays.clear()
             await shop.expect()
 

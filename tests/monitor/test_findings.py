@@ -369,7 +369,7 @@ def test_error_rates_are_judged_by_endpoint_and_over_a_window_that_suits_the_tra
         "critical: 5 of the last 5 calls to shop.refund failed"
     ]
     assert problems(endpoints={"shop.refund": earlier}) == [
-        "warning: the last call to shop failed: shop.refund"
+        "warning: the last call to shop failed: the errors come from shop.refund"
     ]
     assert problems(endpoints={"shop.refund": earlier | busy}) == []
     assert problems(endpoints={"shop.price": calls(*[0.01] * 1000, errors=9)}) == []

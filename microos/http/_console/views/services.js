@@ -275,7 +275,9 @@ function Endpoints({ endpoints, onTry }) {
   `;
 }
 
-function Instances({ instances }) {
+function Instances({ instances, alerts }) {
+  const levelOf = (node) =>
+    alerts.find(({ links }) => links.some(({ href }) => href === `#/nodes/${node}`))?.level;
   const renderInstance = ({
     node,
     state,
@@ -291,7 +293,9 @@ function Instances({ instances }) {
     <tr class="go">
       <td>
         <span class="row">
-          <${StatusIcon} status=${(state === "alive" && CHECK_ICONS[health]) || state} />
+          <${StatusIcon}
+            status=${(state === "alive" && (CHECK_ICONS[health] || levelOf(node))) || state}
+          />
           <a class="cover" href="#/nodes/${node}">${node}</a>
         </span>
       </td>
@@ -358,7 +362,7 @@ function ServiceDetail({ name }) {
         <${Connections} service=${service} />
       </div>
       <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
-      <${Instances} instances=${service.instances} />
+      <${Instances} instances=${service.instances} alerts=${service.alerts} />
       <div class="half">
         <${TrafficSplit} service=${service} />
       </div>
