@@ -269,7 +269,8 @@ class TraceIndex:
         while self.entries and (first := next(iter(self.entries.values()))[1]).time < oldest:
             self.remove(first.id)
         while len(self.entries) > limits.TRACE_INDEX_SIZE or self._size > limits.TRACE_INDEX_BYTES:
-            self.remove(next(iter(max(self._kinds.values(), key=len))))
+            commonest = max(self._kinds.values(), key=len)
+            self.remove(next(iter(commonest)))
 
     def remove(self, id: str) -> None:
         if id in self.entries:

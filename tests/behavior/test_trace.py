@@ -10,6 +10,7 @@ import pytest
 
 import microos
 from microos import Service
+from microos.trace import headers
 from tests.behavior.app import PATIENCE, App
 
 
@@ -85,8 +86,8 @@ async def test_trace_state_and_flags_reach_every_kind_of_handler(app: App) -> No
     shop, seen = Service("shop"), {}
 
     def record(kind: str) -> None:
-        headers = microos.trace.headers()
-        seen[kind] = headers["traceparent"][-2:], headers.get("tracestate")
+        sent = headers()
+        seen[kind] = sent["traceparent"][-2:], sent.get("tracestate")
 
     @shop.rpc
     async def plain() -> None:

@@ -114,7 +114,8 @@ def test_a_traceback_keeps_the_innermost_frames_of_every_linked_exception() -> N
 
     def work() -> None:
         errors = []
-        for step in (partial(ping, 200), *[validate] * 500):
+        steps: list[Callable[[], None]] = [partial(ping, 200), *[validate] * 500]
+        for step in steps:
             try:
                 step()
             except Exception as error:
