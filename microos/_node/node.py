@@ -277,9 +277,9 @@ class Node(Handle):
         self.config = Config(kernel, kernel.name, scopes, adapter.run_function)
         # Replication can't skip a state machine and catch up later, so even a client needs the
         # machines of its deferred features from the start.
-        locks = LockMachine()
-        kernel.machines.audit_trails.append(lambda: locks.audit)
-        for machine in (locks, DurableNames(), GroupMachine()):
+        locks, groups = LockMachine(), GroupMachine()
+        kernel.machines.audit_trails += [lambda: locks.audit, lambda: groups.audit]
+        for machine in (locks, DurableNames(), groups):
             kernel.machines.register(machine)
         if tasks := host.tasks(services):
             LeaderTasks(kernel, self.sync, tasks)

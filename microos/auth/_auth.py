@@ -286,8 +286,6 @@ class Auth(Handle):
             *self._machine.rejections.values(),
             *(trail() for trail in self._kernel.machines.audit_trails),
         ]
-        machines = self._kernel.machines.all
-        trails += [each.operator_audit for each in machines if hasattr(each, "operator_audit")]
         if self._kernel.admission is not None:
             trails.append(self._kernel.admission.registry.audit)
         return newest_first(trails, limit)

@@ -576,7 +576,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         stamp: CommandStamp,
     ) -> None:
         by, revision = body.by, pack_position(stamp.epoch, stamp.index)
-        self.operator_audit.append(
+        self.audit.append(
             AuditRecord(by.time, by.actor, by.node, action, body.group, details, revision)
         )
 
@@ -720,16 +720,16 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             name: _FailuresSnapshot(tuple(self.failures[name].interventions.items()))
             for name in groups
         }
-        return _GroupSnapshot(groups, failures, self.operator_audit.tail(100 if may_audit else 0))
+        return _GroupSnapshot(groups, failures, self.audit.tail(100 if may_audit else 0))
 
     # Snapshots and invariants.
 
     def dump(self) -> _GroupSnapshot:
         failures = {name: each.dump() for name, each in self.failures.items()}
-        return _GroupSnapshot(self.groups, failures, self.operator_audit.snapshot())
+        return _GroupSnapshot(self.groups, failures, self.audit.snapshot())
 
     def load(self, state: _GroupSnapshot) -> None:
-        self.operator_audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
+        self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)
         self.failures = {
             name: GroupFailures(state.failures.get(name, _FailuresSnapshot()))

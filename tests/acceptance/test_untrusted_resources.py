@@ -255,6 +255,47 @@ def test_locks_work_from_views_and_only_where_the_rules_allow() -> None:
     run(scenario, ["lock.write/ledger", "lock.read/scheduler", "lock.write/orders.*"], service)
 
 
+def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
+    handled: list[str] = []
+    service = Service("orders")
+
+    @service.on("order.*", group="shipping", durable=True)
+    async def ship(value: str) -> None:
+        if value == "poison":
+            raise RuntimeError("unlucky")
+        handled.append(value)
+
+    async def scenario(cluster: Cluster, orders: Node, intruder: Node) -> None:
+        member = cluster[0]
+        await member.event.topic("order.paid").publish_many(["poison", "next"], keys=["a", "a"])
+        await cluster.sleep(5.0)
+        (failing,) = await orders.event.failing("shipping")
+        assert (failing.value, "unlucky" in failing.error) == ("poison", True)
+        await denied(orders.event.skip("shipping", failing.id))
+        await grant(member, intruder, "microos:event:write")
+        assert await intruder.event.failing("shipping") == []
+        await denied(intruder.event.skip("shipping", failing.id))
+
+        await member.auth.policy.allow("event.read/order.paid*", scope="", priority=3)
+        await cluster.sleep(1.0)
+        assert await intruder.event.skip("shipping", failing.id, dead_letter=True)
+        await cluster.wait_until(lambda: handled == ["next"], 2.0)
+        await cluster.sleep(1.0)
+        (letter,) = await intruder.event.dead_letters("shipping")
+        assert (letter.error, letter.trace) == (failing.error, failing.trace)
+        await denied(intruder.event.retry_one("shipping", letter.id))
+        assert await intruder.event.skip("shipping", letter.id)
+        await cluster.sleep(1.0)
+        account = intruder._kernel.access.own
+        assert account is not None
+        assert [(r.actor, r.action) for r in member.auth.audit() if r.target == "shipping"] == [
+            (account.name, "skip dead letter"),
+            (account.name, "dead-letter event"),
+        ]
+
+    run(scenario, ["event.read/order.*"], service)
+
+
 def test_durable_events_and_groups_follow_the_rules() -> None:
     handled: list[int] = []
     service = Service("orders")

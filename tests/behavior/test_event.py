@@ -115,6 +115,33 @@ async def test_a_durable_subscriber_resumes_after_a_restart(app: App) -> None:
     assert [group.name for group in await node.event.groups()] == ["mail"]
 
 
+async def test_a_failing_event_can_be_set_aside_and_retried_later(app: App) -> None:
+    mails = Service("mails")
+    handled: list[int] = []
+
+    @mails.on("order.placed", group="mail", durable=True)
+    async def mail(order: Order) -> None:
+        if order.id == 0 and not handled:
+            raise ValueError("the address is invalid")
+        handled.append(order.id)
+
+    node = await app.open(mails)
+    topic = node.event.topic("order.placed", Order)
+    await topic.publish_many([Order(id=0), Order(id=1)], keys=["ann"] * 2)
+    await app.eventually(node.event.groups)
+    await app.eventually(lambda: node.event.failing("mail"))
+    (failing,) = await node.event.failing("mail")
+    assert await node.event.skip("mail", failing.id, dead_letter=True)
+    await app.eventually(lambda: node.event.dead_letters("mail"))
+    await app.eventually(lambda: handled)
+    (letter,) = await node.event.dead_letters("mail")
+    assert await node.event.retry_one("mail", letter.id)
+    await app.eventually(lambda: 0 in handled)
+
+    assert letter.value["id"] == 0
+    assert "the address is invalid" in letter.error
+
+
 async def test_a_new_group_starts_with_the_retained_events_unless_told_otherwise(app: App) -> None:
     mails = Service("mails")
     everything: list[int] = []

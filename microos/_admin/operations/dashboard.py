@@ -373,5 +373,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
         "ring": (cluster, node.kv._ring().revision),
         "locks": (cluster, status.raft_applied_index, now // TRAFFIC_INTERVAL),  # Leases age.
         **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
-        **dict.fromkeys((*traffic, "store", "databases"), (cluster, now // TRAFFIC_INTERVAL)),
+        **dict.fromkeys(
+            (*traffic, "store", "databases", "groups"), (cluster, now // TRAFFIC_INTERVAL)
+        ),
     }

@@ -22,11 +22,14 @@ from microos._admin.cluster_view import (
 from microos._admin.operations.dashboard import Alert, ChartAnnotation, alert_of, annotations_of
 from microos._admin.output import project
 from microos._admin.registry import AdminCaller, view
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
     from microos.monitor._checks import CheckResult
+
+TOPICS_TIMEOUT = 2.0
+"""Seconds that the service map waits for the event store."""
 
 
 class ServiceMapEntry(CallRates):
@@ -35,18 +38,72 @@ class ServiceMapEntry(CallRates):
     instances: int
 
 
+class TopicSubscriber(Struct):
+    service: str
+    group: str
+    """Empty for a transient subscription without a group."""
+    lag: int = 0
+    health: HealthLevel = "ok"
+
+
+class TopicFlow(Struct):
+    name: str
+    """A topic or a pattern that a service subscribes to."""
+    publishers: list[str] = []
+    """The origins of the latest durable events. Transient messages aren't recorded."""
+    subscribers: list[TopicSubscriber] = []
+
+
 class ServiceMap(Struct):
     services: list[ServiceMapEntry]
     edges: list[CallEdge]
+    topics: list[TopicFlow]
+    topics_error: str
+    """Why some publishers or consumer groups are missing, if they are."""
+
+
+async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[TopicFlow], str]:
+    """Return the subscribed topics that the caller may read, and why they are incomplete."""
+    from microos.event._topic import may_see
+
+    events, topics = cluster.node.event, dict[str, TopicFlow]()
+    if not caller.access.has_scope("event.search", "microos:event:read"):
+        return [], ""
+
+    def add(patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
+        for pattern in (each for each in patterns if may_see(caller.access, each)):
+            subscribers = topics.setdefault(pattern, TopicFlow(pattern)).subscribers
+            if subscriber not in subscribers:
+                subscribers.append(subscriber)
+
+    for name, instances in cluster.services.items():
+        for each in (each for instance in instances for each in instance.subscriptions):
+            add(each.patterns, TopicSubscriber(name, each.group))
+    problem, since = "the event store didn't respond in time", cluster.now / 1000 - cluster.period
+    try:
+        with caller.clock.timeout_at(caller.clock.now() + TOPICS_TIMEOUT):
+            for group in await events.groups():
+                health: HealthLevel = "warn" if group.stuck or group.dead_letters else "ok"
+                add(group.patterns, TopicSubscriber(group.service, group.name, group.lag, health))
+            for topic in topics.values():
+                found = await events.search(topic.name, since=since, limit=32, reverse=True)
+                topic.publishers = sorted({event.origin for event in found})
+            return [*topics.values()], ""
+    except MicroosError as error:
+        problem = str(error)
+    return [*topics.values()], f"Some publishers or consumer groups are missing: {problem}."
 
 
 @view("view.service_map", "GET /service-map", scope="microos:node:read", resource="history")
 async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
-    """Return the services and the calls between them."""
+    """Return the services and the calls and events between them."""
     cluster = await ClusterView.with_traffic(caller, span)
     traffic, entries = cluster.traffic, []
     # Also include non-service callers, and services that received calls but have no instances.
     ends = [name for edge in traffic.edges for name in (edge.source, edge.to)]
+    topics, topics_error = await _topic_flows(cluster, caller)
+    for topic in topics:
+        ends += [*topic.publishers, *(each.service for each in topic.subscribers)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
         health: HealthLevel = "error" if name in traffic.services else "ok"
@@ -55,7 +112,7 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
         entries.append(
             ServiceMapEntry(*rates_of(traffic.of_service(name)), name, health, instances)
         )
-    return ServiceMap(entries, traffic.edges)
+    return ServiceMap(entries, traffic.edges, topics, topics_error)
 
 
 class CallHistory(CallRates):

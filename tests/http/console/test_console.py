@@ -331,6 +331,52 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     expect(page.get_by_text('"42 s"')).to_be_visible()
 
 
+def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
+    console: Console,
+) -> None:
+    node, refunds = console.node, microos.Service("refunds")
+
+    @refunds.on("refund.requested", group="refunds", durable=True, attempts=1000)
+    def refund(order: dict[str, Any]) -> None:
+        order["iban"]
+
+    secret = node.auth.accounts.create("on-call", scopes=["microos:admin"])
+    token = node.auth.issue("on-call", secret).access_token
+    settings = microos.Settings.local(cluster=CLUSTER, secret=SECRET["MICROOS_SECRET"])
+    with (
+        blocking.open(refunds, settings=settings, seeds=[node.address], client=True),
+        opened(console.browser, f"{console.url}#token={token}") as page,
+    ):
+        node.event.topic("refund.requested").publish(
+            {"id": 2**60 + 1, "note": shop_program.HOSTILE}, key="r-1"
+        )
+        expect(page.locator(".map a.warn[aria-label*='consumed by refunds']")).to_be_visible()
+        expect(page.locator(".map a[href='#/services/refunds']")).to_be_visible()
+        page.screenshot(path="/tmp/team/events-work/a.png")
+        page.locator("a[href='#/events/groups/refunds']").first.click()
+        failing, dead = (
+            page.get_by_role("region", name=n) for n in ("Failing events", "Dead letters")
+        )
+        expect(failing).to_contain_text("KeyError: 'iban'")
+        expect(failing).to_contain_text(str(2**60 + 1))
+        page.evaluate(AXE_SCRIPT)
+        page.screenshot(path="/tmp/team/events-work/b.png")
+        assert page.evaluate(LAYOUT_PROBLEMS) == page.evaluate(SERIOUS, "main") == []
+        assert page.locator("main script, main img").count() == 0
+
+        failing.get_by_role("button", name="Skip").click()
+        page.screenshot(path="/tmp/team/events-work/c.png")
+        page.get_by_role("button", name="Move to dead letters").click()
+        dead.get_by_role("link", name="Open trace").click()
+        expect(page.locator(".waterfall")).to_contain_text("handler")
+        page.go_back()
+        dead.get_by_role("button", name="Discard").click()
+        page.get_by_role("button", name="Discard dead letter").click()
+        expect(dead).to_contain_text("None.")
+        expect(failing).to_contain_text("None.")
+    node.event.delete_group("refunds")
+
+
 def test_a_large_cluster_is_readable(console: Console) -> None:
     page = console.page
     page.route("**/api/v1/*", fake_large_cluster)

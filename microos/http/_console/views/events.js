@@ -5,39 +5,25 @@ import { html } from "../html.js";
 import { exact } from "../json.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
-import { EmptyState, NodeLink, PickList, StatusIcon } from "../widgets.js";
+import { EmptyState, PickList, StatusIcon } from "../widgets.js";
+import { ConsumerGroup, ConsumerLinks, formatLag } from "./consumer-group.js";
 
-const MAX_LAG = 10000; // Nodes stop counting lag at this value.
-
-const isHealthy = (group) => group.consumers.length > 0 && !group.failing;
+const isHealthy = (group) => group.consumers.length > 0 && !group.stuck && !group.dead_letters;
 
 function GroupRow({ group }) {
-  const { name, consumers, failing, lag } = group;
-  const links = consumers.map(
-    (node, i) => html`
-      ${i > 0 && ", "}
-      <${NodeLink} name=${node} />
-    `,
-  );
+  const { name, consumers, failing, dead_letters, lag } = group;
   return html`
     <tr>
       <td>
         <span class="row">
           <${StatusIcon} status=${isHealthy(group) ? "alive" : "warn"} />
-          <span class="strong">${name}</span>
+          <a class="link strong" href="#/events/groups/${encodeURIComponent(name)}">${name}</a>
         </span>
       </td>
-      <td class="mid soft">
-        ${
-          links.length
-            ? links
-            : html`
-                <span class="warn">none</span>
-              `
-        }
-      </td>
+      <td class="mid soft"><${ConsumerLinks} consumers=${consumers} /></td>
       <td class="n ${failing ? "warn strong" : ""}">${formatNumber(failing)}</td>
-      <td class="n">${lag >= MAX_LAG && "over "}${formatNumber(lag)}</td>
+      <td class="n ${dead_letters ? "warn strong" : ""}">${formatNumber(dead_letters)}</td>
+      <td class="n">${formatLag(lag)}</td>
     </tr>
   `;
 }
@@ -60,6 +46,7 @@ function Groups({ groups }) {
           <th>Group</th>
           <th class="mid">Consumers</th>
           <th class="n">Failing</th>
+          <th class="n">Dead letters</th>
           <th class="n">Lag</th>
         </tr>
       </thead>
@@ -180,7 +167,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
   `;
 }
 
-export default function Events() {
+function Topics() {
   const reply = useApi("/streams");
   const [, selected] = useRoute().parts;
   return html`
@@ -195,4 +182,15 @@ export default function Events() {
       `}
     <//>
   `;
+}
+
+export default function Events() {
+  const [, section, group] = useRoute().parts;
+  return section === "groups" && group
+    ? html`
+        <${ConsumerGroup} key=${group} name=${group} />
+      `
+    : html`
+        <${Topics} />
+      `;
 }

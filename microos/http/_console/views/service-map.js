@@ -1,13 +1,50 @@
-// The service map: a layered graph of the calls between services.
+// The service map: a layered graph of the calls and events between services.
 import { useState } from "preact/hooks";
 import { useWidth } from "../charts.js";
-import { errorLevel, formatMs, formatPercent, formatRate } from "../format.js";
+import { errorLevel, formatMs, formatNumber, formatPercent, formatRate } from "../format.js";
 import { html } from "../html.js";
 
 const BOX_HEIGHT = 46;
 const ROW_HEIGHT = 118;
 
 const worstFirst = (a, b) => b.error_rate - a.error_rate || b.rate - a.rate;
+
+// Adds a box for each topic, named "topic NAME" because a service can't have a space in its name.
+// All of a service's subscriptions to one topic share an edge.
+function withTopics({ services, edges, topics = [] }) {
+  const idle = { rate: 0, error_rate: 0, isEvent: true };
+  const graph = { services: [...services], edges: [...edges] };
+  for (const { name: topic, publishers, subscribers } of topics) {
+    const name = `topic ${topic}`;
+    const healthOf = (list) => (list.some(({ health }) => health !== "ok") ? "warn" : "ok");
+    graph.services.push({ ...idle, name, topic, subscribers, health: healthOf(subscribers) });
+    graph.edges.push(...publishers.map((from) => ({ ...idle, from, to: name })));
+    for (const to of new Set(subscribers.map(({ service }) => service))) {
+      const own = subscribers.filter(({ service }) => service === to);
+      const groups = own.map(({ group }) => group).filter(Boolean);
+      graph.edges.push({ ...idle, from: name, to, groups, health: healthOf(own) });
+    }
+  }
+  return graph;
+}
+
+// Returns the edges that close a cycle, such as when a service subscribes to its own events.
+function findBackEdges({ services, edges }) {
+  const [back, visited, path] = [new Set(), new Set(), new Set()];
+  const visit = (name) => {
+    if (visited.has(name)) return;
+    visited.add(name);
+    path.add(name);
+    for (const edge of edges.filter(({ from }) => from === name)) {
+      if (path.has(edge.to)) back.add(edge);
+      else visit(edge.to);
+    }
+    path.delete(name);
+  };
+  const isSource = ({ name }) => !edges.some(({ to }) => to === name);
+  for (const { name } of [...services.filter(isSource), ...services]) visit(name);
+  return back;
+}
 
 // Reduces a large map to `limit` services: the unhealthy or else the busiest, and their neighbors.
 function reduceMap({ services, edges }, limit) {
@@ -78,7 +115,10 @@ const rowsOfFour = (layer) =>
 
 // Returns the size of the map, the top left corner of each box, and the SVG path of each edge.
 function layOut(graph, width, vertical) {
-  const { layers: columns, routes } = assignLayers(graph, !vertical);
+  // An edge that closes a cycle is laid out in reverse, and its arrowhead shows the direction.
+  const backEdges = findBackEdges(graph);
+  const edges = graph.edges.map((e) => (backEdges.has(e) ? { from: e.to, to: e.from } : e));
+  const { layers: columns, routes } = assignLayers({ ...graph, edges }, !vertical);
   const layers = vertical ? columns.flatMap(rowsOfFour) : columns;
   const largest = Math.max(...layers.map(sizeOfLayer));
   const boxWidth = vertical
@@ -119,28 +159,41 @@ function layOut(graph, width, vertical) {
     return `M${curves.join("L")}`;
   });
   const hasLabels = !vertical && (width - boxWidth * layers.length) / (layers.length - 1) > 100;
-  return { height, boxWidth, corners, paths, hasLabels };
+  return { height, boxWidth, corners, paths, backEdges, hasLabels };
 }
 
 function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActive }) {
-  const { name, health } = service;
+  const { name, health, topic } = service;
   const rate = formatRate(service.rate);
   const latency = formatMs(service.p99_ms);
+  let href = `#/services/${name}`;
+  let label = `${name}: ${rate}, error rate ${formatPercent(service.error_rate)}`;
+  let details = vertical ? rate : width < 120 ? latency : `${rate} · ${latency}`;
+  if (topic) {
+    const { subscribers } = service;
+    const worst = subscribers.find((each) => each.health !== "ok");
+    const lag = Math.max(...subscribers.map((each) => each.lag));
+    href = topic.includes("*") ? "#/events" : `#/events/${encodeURIComponent(topic)}`;
+    if (worst) href = `#/events/groups/${encodeURIComponent(worst.group)}`;
+    details = lag ? `lag ${formatNumber(lag)}` : "topic";
+    const names = subscribers.map((each) => each.group || each.service);
+    label = `Topic ${topic}, consumed by ${names.join(", ")}`;
+  }
+  const room = Math.floor((width - 14) / 6.6); // Characters
+  const title = topic?.length > room ? `${topic.slice(0, room - 1)}…` : (topic ?? name);
   return html`
     <a
-      href="#/services/${name}"
+      href=${href}
       class="${health === "ok" ? "" : health} ${dimmed ? "off" : ""}"
-      aria-label="${name}: ${rate}, error rate ${formatPercent(service.error_rate)}"
+      aria-label=${label}
       onPointerEnter=${() => onActive(name)}
       onPointerLeave=${() => onActive(null)}
       onFocus=${() => onActive(name)}
       onBlur=${() => onActive(null)}
     >
-      <rect class="box" x=${x} y=${y} width=${width} height=${BOX_HEIGHT} rx="4" />
-      <text x=${x + 10} y=${y + 19} font-weight="600">${name}</text>
-      <text class="s" x=${x + 10} y=${y + 35}>
-        ${vertical ? rate : width < 120 ? latency : `${rate} · ${latency}`}
-      </text>
+      <rect class="box" x=${x} y=${y} width=${width} height=${BOX_HEIGHT} rx=${topic ? 14 : 4} />
+      <text x=${x + 10} y=${y + 19} font-weight="600">${title}</text>
+      <text class="s" x=${x + 10} y=${y + 35}>${details}</text>
     </a>
   `;
 }
@@ -149,29 +202,35 @@ export function ServiceMap({ data, showAll }) {
   const [ref, width] = useWidth(700);
   const [active, setActive] = useState(null); // The service that is hovered or focused.
   const vertical = width < 560;
-  const graph = showAll ? data : reduceMap(data, vertical ? 7 : 10);
-  const { height, boxWidth, corners, paths, hasLabels } = layOut(graph, width, vertical);
+  const graph = showAll ? withTopics(data) : reduceMap(withTopics(data), vertical ? 7 : 10);
+  const { height, boxWidth, corners, paths, backEdges, hasLabels } = layOut(graph, width, vertical);
   const activeEdges = graph.edges.filter(({ from, to }) => from === active || to === active);
   const related = new Set([active, ...activeEdges.flatMap(({ from, to }) => [from, to])]);
 
   // A service has room for one label above it, which goes to the edge of its worst caller.
   const worstCalls = new Map(
     graph.edges
+      .filter((edge) => !edge.isEvent || edge.groups?.length)
       .toSorted(worstFirst)
       .reverse()
       .map((e) => [e.to, e]),
   );
   const isLabeled = (edge) => {
+    if (edge.isEvent && !edge.groups?.length) return false;
     if (edge.from === active) return true;
-    const isRelevant = active ? edge.to === active : errorLevel(edge.error_rate);
+    const isRelevant = active ? edge.to === active : edge.isEvent || errorLevel(edge.error_rate);
     return isRelevant && worstCalls.get(edge.to) === edge;
   };
 
   const renderEdge = (edge, i) => {
     const dimmed = active && !activeEdges.includes(edge);
+    const kind = edge.isEvent ? `events ${edge.health ?? ""}` : errorLevel(edge.error_rate);
+    const arrow =
+      backEdges.has(edge) && edge.from !== edge.to ? "marker-start" : edge.isEvent && "marker-end";
     return html`
       <path
-        class="e ${errorLevel(edge.error_rate)} ${dimmed ? "off" : ""}"
+        ...${arrow && { [arrow]: "url(#arrow)" }}
+        class="e ${kind} ${dimmed ? "off" : ""}"
         d=${paths[i]}
         stroke-width=${Math.max(1, Math.log2(edge.rate || 1) / 1.8).toFixed(1)}
       />
@@ -188,14 +247,14 @@ export function ServiceMap({ data, showAll }) {
       onActive=${setActive}
     />
   `;
-  const renderLabel = ({ from, to, rate, error_rate, p50_ms }) => {
+  const renderLabel = ({ from, to, rate, error_rate, p50_ms, groups, health }) => {
     const { x, y } = corners[to];
-    const level = errorLevel(error_rate);
+    const level = groups ? health : errorLevel(error_rate);
     const caller = active && from !== active && `${from}: `;
     const quality = level ? `${formatPercent(error_rate)} errors` : formatMs(p50_ms);
     return html`
       <text class="lab ${level}" x=${x + boxWidth} y=${y - 5} text-anchor="end">
-        ${caller}${formatRate(rate)}, ${quality}
+        ${groups ? `group ${groups.join(", ")}` : `${caller || ""}${formatRate(rate)}, ${quality}`}
       </text>
     `;
   };
@@ -209,9 +268,27 @@ export function ServiceMap({ data, showAll }) {
         role="group"
         aria-label="Service map"
       >
+        <marker
+          id="arrow"
+          viewBox="0 0 8 8"
+          refX="8"
+          refY="4"
+          markerWidth="7"
+          markerHeight="7"
+          markerUnits="userSpaceOnUse"
+          orient="auto-start-reverse"
+        >
+          <path d="M0 0L8 4L0 8Z" />
+        </marker>
         ${graph.edges.map(renderEdge)} ${graph.services.map(renderBox)}
         ${hasLabels && graph.edges.filter(isLabeled).map(renderLabel)}
       </svg>
+      ${
+        data.topics_error &&
+        html`
+          <p class="note warn">${data.topics_error}</p>
+        `
+      }
     </div>
   `;
 }
