@@ -352,7 +352,6 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         )
         expect(page.locator(".map a.warn[aria-label*='consumed by refunds']")).to_be_visible()
         expect(page.locator(".map a[href='#/services/refunds']")).to_be_visible()
-        page.screenshot(path="/tmp/team/events-work/a.png")
         page.locator("a[href='#/events/groups/refunds']").first.click()
         failing, dead = (
             page.get_by_role("region", name=n) for n in ("Failing events", "Dead letters")
@@ -360,12 +359,10 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         expect(failing).to_contain_text("KeyError: 'iban'")
         expect(failing).to_contain_text(str(2**60 + 1))
         page.evaluate(AXE_SCRIPT)
-        page.screenshot(path="/tmp/team/events-work/b.png")
         assert page.evaluate(LAYOUT_PROBLEMS) == page.evaluate(SERIOUS, "main") == []
         assert page.locator("main script, main img").count() == 0
 
         failing.get_by_role("button", name="Skip").click()
-        page.screenshot(path="/tmp/team/events-work/c.png")
         page.get_by_role("button", name="Move to dead letters").click()
         dead.get_by_role("link", name="Open trace").click()
         expect(page.locator(".waterfall")).to_contain_text("handler")
