@@ -317,7 +317,9 @@ class Events(Handle):
         authorized to read are omitted.
 
         Args:
-            group, limit, timeout: As for `failing`.
+            group: The name of the group.
+            limit: The maximum number of dead letters to return, as for `failing`.
+            timeout: Seconds to wait for the result. By default there is no limit.
 
         Returns:
             The dead letters, oldest first.
