@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import pytest
@@ -72,7 +73,7 @@ class Shop:
                     await join_client(cluster, number, "web" if number == CALLER else "shop")
                 else:
                     cluster.start(number, client=True, ring=ring)
-                    await cluster.wait_until(lambda n=number: is_ready(cluster, n), 10.0)
+                    await cluster.wait_until(partial(is_ready, cluster, number), 10.0)
             await cluster.sleep(2.0)
             await scenario(cluster)
 
