@@ -145,7 +145,7 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
         for field in _fields(msgspec.json.decode(old[i])):
             sharing.setdefault(field, []).append(i)
     for i, item in enumerate(edited):
-        for field in () if i in origins else _fields(item):
+        for field in [] if i in origins else _fields(item):
             if len(found := sharing.get(field, ())) == 1 and found[0] in leftover:
                 origins[i] = found[0]
                 del leftover[found[0]]

@@ -43,7 +43,7 @@ class Holder:
 
 async def held(cluster: Cluster, node: Node, name: str, **options: Any) -> Holder:
     holder = Holder(cluster, node, name, **options)
-    await cluster.wait_until(lambda: holder.token, 10.0)
+    await cluster.wait_until(lambda: holder.token > 0, 10.0)
     return holder
 
 
@@ -52,14 +52,14 @@ async def evict_a_hung_holder(cluster: Cluster, node: Node, other: Node, operato
     peer = await held(cluster, node, "ledger", limit=2)
     unrelated = await held(cluster, node, "stock")
     waiter = Holder(cluster, other, "ledger", limit=2, wait=math.inf)
-    await cluster.wait_until(lambda: operator.sync.waiters("ledger"), 10.0)
+    await cluster.wait_until(lambda: bool(operator.sync.waiters("ledger")), 10.0)
     assert [each.node for each in operator.sync.waiters("ledger")] == [other.name]
 
     for name, token in (("ledger", unrelated.token), ("free", hung.token)):
         with pytest.raises(ConflictError, match="nothing was released"):
             await operator.sync.force_release(name, token)
     await operator.sync.force_release("ledger", hung.token, reason="it hangs")
-    await cluster.wait_until(lambda: hung.lost and waiter.token, 1.0)
+    await cluster.wait_until(lambda: bool(hung.lost and waiter.token), 1.0)
     with pytest.raises(ConflictError, match="different holder"):
         await operator.sync.force_release("ledger", hung.token)
     await cluster.sleep(2.0)
@@ -95,7 +95,7 @@ def test_an_untrusted_client_can_be_evicted_but_cannot_evict() -> None:
         # The client's next view shows neither the grant nor the release, but it must not hang.
         first = await held(cluster, cluster[0], "queue")
         waiter = Holder(cluster, orders, "queue", wait=math.inf)
-        await cluster.wait_until(lambda: cluster[0].sync.waiters("queue"), 5.0)
+        await cluster.wait_until(lambda: bool(cluster[0].sync.waiters("queue")), 5.0)
         await cluster.sleep(0.5)
         handlers, number = orders._kernel.machines.handlers, LockMachine.number
         on_event, handlers[number] = handlers[number], lambda event: None
@@ -207,7 +207,7 @@ def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
         assert [*found] == ["hung"]
         assert "by n2" in found["hung"] and "1 waiter gave up" in found["hung"]
         ages, waiters = await cluster[0]._kernel.telemetry.cluster_collectors["locks"](1.0)
-        assert {name: age > 20 for (name,), age in ages.samples} == {
+        assert {name: isinstance(age, float) and age > 20 for (name,), age in ages.samples} == {
             "hung": True,
             "unwanted": True,
             "pool": True,

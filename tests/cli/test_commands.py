@@ -320,7 +320,8 @@ async def test_the_owners_of_locks_are_shown() -> None:
         displayed = await microos("locks", "x", "--node", str(address))
         everything = await microos("locks", "--json", "--node", str(address))
 
-    assert displayed.stdout.split()[6:9] == [b"default", b"x", b"a"]
+    assert displayed.stdout.split()[8:11] == [b"default", b"x", b"a"]
+    assert displayed.stdout.splitlines()[-1].split()[:3] == [b"b", b"host", b"7"]
     assert [owner["name"] for owner in json.loads(everything.stdout)] == ["x", "y"]
 
 

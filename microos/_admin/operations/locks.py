@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
@@ -105,7 +104,7 @@ def _show_holders(holders: Any, arguments: Arguments) -> Output:
     yield TextTable(
         holders,
         "namespace name node host pid age waiters token",
-        age=lambda row: timedelta(seconds=round(row["age"])),
+        age=lambda row: f"{row['age']:.0f}s",
     )
     if arguments["name"] and (queue := [each for row in holders for each in row["queue"]]):
         yield ""
