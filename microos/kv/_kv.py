@@ -18,6 +18,7 @@ from microos.kv._cache import ResultCache
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore, DurableUsage
 from microos.kv._durable_bucket import DurableBucket
+from microos.kv._handover import INTERNAL_PREFIX
 from microos.kv._losses import DataLoss, DataLossMachine
 from microos.kv._ring_bucket import (
     BUCKETS_MAX,
@@ -60,7 +61,7 @@ class KvStatistics(msgspec.Struct, frozen=True):
     handing_over: int
     """The number of slots that this node still stores but no longer owns."""
     entries: int
-    """The number of entries stored on this node, including tombstones."""
+    """The number of entries on this node, including tombstones but not microos's own telemetry."""
     tombstones: int
     """The number of entries that mark a deleted, expired or evicted value."""
     bytes_kept: int
@@ -360,7 +361,7 @@ class Kv(Handle):
             joint=sum(len(ring.replica_sets[slot]) == 2 for slot in own),
             filling=core.anti_entropy.filling,
             handing_over=core.anti_entropy.foreign,
-            entries=len(store),
+            entries=len(store) - store.count_values(INTERNAL_PREFIX),
             tombstones=sum(store.tombstones.values()),
             bytes_kept=store.size,
             bytes_max=store.size_max,
