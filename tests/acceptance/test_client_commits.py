@@ -81,6 +81,7 @@ def test_the_stream_repeats_the_entries_of_a_cancelled_command(seed: int) -> Non
     async def scenario(cluster: Cluster) -> None:
         client, source = await client_of_a_follower(cluster)
         await client.config.set("count", 0)
+        await cluster.sleep(1.0)  # Repeating this command's entries would deliver the next one's.
         cluster.set_fault_profile(latency=0.01)
 
         async with trio.open_nursery() as nursery:

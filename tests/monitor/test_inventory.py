@@ -86,6 +86,8 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
         await cluster.sleep(2.0)
         assert outages(cluster, 0, 1, 2, 4) == down
         assert await findings(cluster, 4, "service_down") == [("payments", "critical")]
+        (family,) = await cluster[1]._kernel.telemetry.cluster_collectors["services"](1.0)
+        assert [sample.value for sample in family.samples] == [0.0] * 3
         assert (await cluster[1].monitor.checks(service="payments")).checks == []
 
         await cluster[4].monitor.forget_service("payments")

@@ -343,6 +343,13 @@ function ServiceDetail({ name }) {
   const dialog = html`
     <${CallDialog} service=${name} endpoint=${endpoint} onClose=${() => setEndpoint(null)} />
   `;
+  const renderRunning = (service) => html`
+    <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
+    <${Instances} instances=${service.instances} alerts=${service.alerts} />
+    <div class="half">
+      <${TrafficSplit} service=${service} />
+    </div>
+  `;
   const renderData = (service) => html`
     <div class="stack" style="gap:1.75rem">
       ${service.alerts.map(
@@ -361,11 +368,7 @@ function ServiceDetail({ name }) {
         <${Latency} service=${service} />
         <${Connections} service=${service} />
       </div>
-      <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
-      <${Instances} instances=${service.instances} alerts=${service.alerts} />
-      <div class="half">
-        <${TrafficSplit} service=${service} />
-      </div>
+      ${!service.down_since && renderRunning(service)}
     </div>
     ${endpoint && dialog}
   `;
