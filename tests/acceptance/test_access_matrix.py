@@ -356,6 +356,7 @@ RESOURCES = [
         [
             lambda node: node.monitor.statistics(),
             lambda node: node.monitor.findings(),
+            lambda node: node.monitor._symptoms_query.ask(b"", 1.0),
             lambda node: node.monitor._probe_network((), 2.5),
             lambda node: node.history.read(),
             lambda node: node.metrics.cluster("microos_ready"),

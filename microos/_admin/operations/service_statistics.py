@@ -15,9 +15,11 @@ from microos._admin.cluster_view import (
     HealthLevel,
     Period,
     failing_checks,
+    level_of,
     milliseconds,
     rates_of,
     repeat_points,
+    worst_level,
 )
 from microos._admin.operations.dashboard import Alert, ChartAnnotation, alert_of, annotations_of
 from microos._admin.output import project
@@ -83,7 +85,11 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
     try:
         with caller.clock.timeout_at(caller.clock.now() + TOPICS_TIMEOUT):
             for group in await events.groups():
-                health: HealthLevel = "warn" if group.stuck or group.dead_letters else "ok"
+                health = worst_level(
+                    level_of(each)
+                    for each in cluster.findings
+                    if (each.kind, each.subject) == ("group", group.name)
+                )
                 add(group.patterns, TopicSubscriber(group.service, group.name, group.lag, health))
             for topic in topics.values():
                 found = await events.search(topic.name, since=since, limit=32, reverse=True)

@@ -1,5 +1,5 @@
 // Events: the topics, and for one topic its consumer groups and latest events.
-import { useRoute } from "../context.js";
+import { useHealth, useRoute } from "../context.js";
 import { formatJson, formatNumber, formatTime } from "../format.js";
 import { html } from "../html.js";
 import { exact } from "../json.js";
@@ -8,15 +8,14 @@ import { Page } from "../page.js";
 import { EmptyState, PickList, StatusIcon } from "../widgets.js";
 import { ConsumerGroup, ConsumerLinks, formatLag } from "./consumer-group.js";
 
-const isHealthy = (group) => group.consumers.length > 0 && !group.stuck && !group.dead_letters;
-
 function GroupRow({ group }) {
   const { name, consumers, failing, dead_letters, lag } = group;
+  const level = useHealth("group")(name);
   return html`
     <tr>
       <td>
         <span class="row">
-          <${StatusIcon} status=${isHealthy(group) ? "alive" : "warn"} />
+          <${StatusIcon} status=${level ?? (consumers.length ? "alive" : "left")} />
           <a class="link strong" href="#/events/groups/${encodeURIComponent(name)}">${name}</a>
         </span>
       </td>
@@ -119,6 +118,7 @@ function Topic({ name, groups = [] }) {
 
 function TopicBrowser({ streams, idle_groups, searched }) {
   const [, selected] = useRoute().parts;
+  const levelOf = useHealth("group");
   if (!streams.length) {
     const example = `microos event publish order.placed '{"id": "o-1"}'`;
     return html`
@@ -132,7 +132,7 @@ function TopicBrowser({ streams, idle_groups, searched }) {
   const renderBadge = ({ groups, event_count }) => html`
     <span class="row dim" style="font-weight:400">
       ${
-        !groups.every(isHealthy) &&
+        groups.some((group) => levelOf(group.name)) &&
         html`
           <${StatusIcon} status="warn" />
         `

@@ -1,7 +1,7 @@
 // Locks: lock holders and elected leaders, their waiters, and the forced release.
 import { useState } from "preact/hooks";
 import * as api from "../api.js";
-import { useCluster, useFilters, useScope } from "../context.js";
+import { useCluster, useFilters, useHealth, useScope } from "../context.js";
 import { formatAge, formatSeconds } from "../format.js";
 import { html } from "../html.js";
 import { useApi } from "../live.js";
@@ -94,8 +94,10 @@ function Waiters({ count, queue = [], open }) {
 
 function LeaseTable({ leases, kind, holder, selected, onRelease }) {
   const canRelease = useScope("microos:lock:write");
+  const levelOf = useHealth("lock");
   const renderLease = (lease) => {
     const { name, namespace, node, state, age, token, waiters, queue } = lease;
+    const level = levelOf(["default", LEADERS].includes(namespace) ? name : `${namespace}:${name}`);
     const release = html`
       <td class="n">
         <button class="link" aria-label="Release ${name}" onClick=${() => onRelease(lease)}>
@@ -117,7 +119,7 @@ function LeaseTable({ leases, kind, holder, selected, onRelease }) {
         </td>
         <td>
           <span class="row">
-            <${StatusIcon} status=${state} />
+            <${StatusIcon} status=${(state === "alive" && level) || state} />
             <${NodeLink} name=${node} />
           </span>
           <div class="dim break">${processOf(lease)}</div>
