@@ -75,7 +75,7 @@ class Recorded:
             runtime=SimpleNamespace(clock=self.clock, counters=Counter()),
             telemetry=SimpleNamespace(metrics=registry),
             settings=SimpleNamespace(client=True),
-            calls=SimpleNamespace(serve=lambda name, handler: None),
+            calls=SimpleNamespace(serve=lambda name, handler, **options: None),
             tasks=SimpleNamespace(on_start=lambda task: None),
             shutdown=SimpleNamespace(on_leave=lambda task: None),
         )
