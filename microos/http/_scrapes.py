@@ -14,6 +14,7 @@ from microos._admin.registry import operations
 from microos._cluster.workers.siblings import parent_server
 from microos._node.node import Node
 from microos._telemetry.metric_registry import registry
+from microos.errors import UnauthorizedError
 from microos.http._endpoint import ApiRequest, HttpCaller
 from microos.http._guard import authenticate
 from microos.metrics._process import client_metrics
@@ -45,6 +46,12 @@ def scrape_cluster(request: Request, get_node: Callable[[], Any], node: Node) ->
     if not access.is_known:
         caller.wait_for(access.learn(timeout))
     if access.mode == "enforce":
+        if "authorization" not in request.headers:
+            raise UnauthorizedError(
+                "the policy is enforced, so this path requires the token of an account with the "
+                "scope 'microos:metrics:read'; add `oauth2` to the scrape configuration",
+                reason="unauthenticated",
+            )
         caller.token = authenticate(request.scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
     purpose = "prometheus" if TIMEOUT_HEADER in request.headers else "scrape"

@@ -96,8 +96,16 @@ class MetricGathering:
                 for member in listed_members(kernel.members.all())
                 if member.name in missing and member.state is not MemberState.LEFT
             ]
+            # A frozen instance stays visible after gossip has given up on it.
+            frozen = [
+                member
+                for member in kernel.members.all()
+                if member.state is MemberState.DEAD
+                and member.is_client
+                and not (member.is_leaf or member.is_refused)
+            ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
-            sum_slots = partial(_instances, request, view, reports, absent)
+            sum_slots = partial(_instances, request, view, reports, absent + frozen)
             instances = await kernel.runtime.work(partial(sum_slots, has_ledger=has_ledger))
             if request.purpose == "prometheus" and has_ledger:
                 await self._attempt("series", self._deadline, self._start_at_zero, instances)
@@ -214,7 +222,8 @@ def _instances(
     former = {each.node_id: each for tenants in directory.values() for each in tenants}
     for member in silent.values():
         tenant = former.get(member.node_id)
-        if tenant is None or not (tenant.has_exited or member.state is MemberState.DEAD):
+        is_dead = member.state is MemberState.DEAD
+        if not (tenant.has_exited or is_dead if tenant else is_dead and member.is_client):
             found.append(
                 InstanceMetrics(member.name, tenant.service if tenant else "", {}, member.name)
             )

@@ -76,7 +76,9 @@ class ClusterMetric(msgspec.Struct, frozen=True):
     value: float
     """The sum of a counter or gauge, or the number of observations in a histogram."""
     distribution: Distribution
-    """The histogram's distribution, merged across nodes. Empty for other metric types."""
+    """The histogram's distribution, merged across nodes. Empty for other metric types, and for
+    the histograms of `prometheus_client`.
+    """
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time.
 
@@ -282,6 +284,8 @@ class Metrics(Handle):
             ValueError: If no node reports the metric, if nodes report conflicting types for it, or
                 if it lacks one of the given labels.
         """
+        from microos.metrics._totals import SeriesTotal
+
         name = name.removesuffix("_total")
         report = await self._gather("query", timeout, name)
         known = [each for instance in report.instances for each in instance.metrics.values()]
@@ -299,13 +303,11 @@ class Metrics(Handle):
                 f"unknown labels {sorted(unknown)} for metric {name!r}; valid labels are "
                 f"{sorted(valid)}"
             )
-        value, distribution = 0.0, Distribution()
-        for found, each in report.samples():
-            if labels.items() <= found.items():
-                if isinstance(each, Distribution):
-                    distribution.merge(each)
-                value += each.count if isinstance(each, Distribution) else each
-        return ClusterMetric(name, value, distribution, report.missing)
+        total = SeriesTotal()
+        for key, value in report.series():
+            if labels.items() <= dict(key[1]).items():
+                total.add(key, value)
+        return ClusterMetric(name, total.value, total.distribution, report.missing)
 
     async def calls(self, service: str, *, timeout: float = 1.0) -> ServiceCalls:
         """Return statistics for the calls that all nodes have made to a service.
@@ -317,9 +319,12 @@ class Metrics(Handle):
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
                 Defaults to 1.
         """
+        from microos.metrics._reports import upscale
+
         report = await self._gather("query", timeout, "microos_rpc_duration_seconds")
         endpoints: dict[str, EndpointCalls] = {}
-        for labels, value in report.samples():
+        for (_, pairs), value in report.series():
+            labels = dict(pairs)
             endpoint, outcome = labels.get("endpoint", ""), labels.get("outcome", "")
             if (
                 service_of(endpoint) == service
@@ -327,7 +332,9 @@ class Metrics(Handle):
                 and isinstance(value, Distribution)
             ):
                 found = endpoints.setdefault(endpoint, EndpointCalls())
-                _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(value)
+                _distribution_for_outcome(found, outcome, labels.get("error", "")).merge(
+                    upscale(value)
+                )
         return ServiceCalls(dict(sorted(endpoints.items())), report.missing)
 
     def _node_metrics(self) -> Iterator[MetricFamily]:

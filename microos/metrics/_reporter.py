@@ -42,6 +42,7 @@ from microos.metrics._reports import (
     decode_request,
     downscale,
     from_families,
+    without_invalid,
 )
 
 if TYPE_CHECKING:
@@ -146,7 +147,9 @@ class MetricReporter:
         services = tuple(filter(may_run, report.services))
         group = "".join(services[:1]) or "client"
         identity = client.node_id, client.boot, client.name
-        own = MetricReport(*identity, services, group, report.metrics, report.is_final)
+        own = MetricReport(
+            *identity, services, group, without_invalid(report.metrics), report.is_final
+        )
         return Raw(encode_in_order(own))
 
     # Checkpoints.

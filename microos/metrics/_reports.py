@@ -5,6 +5,7 @@ application may declare the same metric with different labels.
 """
 
 from collections.abc import Iterable, Iterator
+from math import isfinite
 from typing import Literal
 
 import msgspec
@@ -114,15 +115,11 @@ class ClusterReport(msgspec.Struct, frozen=True, array_like=True):
     cluster: MetricSets = {}
     """The metrics that describe the cluster rather than a process."""
 
-    def samples(self) -> Iterator[tuple[dict[str, str], SeriesValue]]:
-        """Yield the labels and the value of each instance's series, for adding them up."""
+    def series(self) -> Iterator[tuple[SeriesKey, SeriesValue]]:
+        """Yield every series of every instance."""
         for instance in self.instances:
             for each in instance.metrics.values():
-                for (suffix, labels), value in each.series.items():
-                    if isinstance(value, Distribution):
-                        yield dict(labels), upscale(value)
-                    elif suffix not in ("_bucket", "_sum") and "quantile" not in dict(labels):
-                        yield dict(labels), value
+                yield from each.series.items()
 
 
 decode_request: Decoder[MetricRequest] = Decoder(MetricRequest)
@@ -167,6 +164,25 @@ def collector_states(states: dict[str, bool]) -> MetricSets:
 def cumulative(metrics: MetricSets) -> MetricSets:
     """Return the metrics that outlive their process."""
     return {key: each for key, each in metrics.items() if each.is_cumulative}
+
+
+def without_invalid(metrics: MetricSets) -> MetricSets:
+    """Drop the values of an untrusted client that couldn't be added to others and stored."""
+
+    def is_valid(each: SeriesSet, value: SeriesValue) -> bool:
+        if not isinstance(value, Distribution):
+            return not each.is_cumulative or isfinite(value)
+        return (
+            each.kind == "histogram"
+            and FACTOR % value.factor == 0
+            and value.count < 2**53
+            and all(abs(index) < 1000 * value.factor for index in value.buckets)
+        )
+
+    return {
+        each.key: replace(each, series={k: v for k, v in each.series.items() if is_valid(each, v)})
+        for each in metrics.values()
+    }
 
 
 def downscale(metrics: MetricSets, factor: int) -> MetricSets:

@@ -446,7 +446,7 @@ SCOPE_ONLY = """
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate view.cluster view.overview view.metrics view.changes view.service_map
-    view.findings
+    view.findings view.application_metrics
     view.services view.service view.nodes view.raft forget.service forget.node prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""

@@ -11,7 +11,14 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
 from microos.metrics import Counter, Gauge, Histogram, Registry
-from microos.metrics._prometheus import OPENMETRICS, PLAIN, accepted_type, render_metrics
+from microos.metrics._prometheus import (
+    OPENMETRICS,
+    PLAIN,
+    accepted_type,
+    render_cluster,
+    render_metrics,
+)
+from microos.metrics._reports import ClusterReport, InstanceMetrics, SeriesSet, from_families
 from tests.servers.programs import program
 
 ODD = 'a "quoted" \\ text\nwith two lines, = {braces}'
@@ -78,3 +85,41 @@ def test_the_format_follows_content_negotiation() -> None:
         OPENMETRICS
     )
     assert accepted_type("*/*") == accepted_type("") == PLAIN
+
+
+def disagreeing_processes() -> str:
+    """Render processes that disagree about types and labels, and use reserved label names."""
+    instances = []
+    for number, (kind, labels) in enumerate(
+        [(Gauge, ["service", "exported_service"]), (Histogram, ["instance", "job"]), (Counter, [])]
+    ):
+        registry = Registry()
+        kind("depth", ODD, labels, registry=registry).labels(*[ODD] * len(labels))
+        Gauge("microos_instance_up", "Forged.", registry=registry)
+        metrics = from_families(registry.collect())
+        instances.append(InstanceMetrics(f"shop/{number}", "shop", metrics, "n", is_up=True))
+    series: Any = {(" x", (("1 a", ODD), ("1 a", ""), ("__name__", "up"))): 1.0}
+    hostile = SeriesSet('0"\n', "gauge", "Hostile.", series, is_cumulative=False)
+    instances.append(InstanceMetrics("client/0", "", {hostile.key: hostile}))
+    return render_cluster(ClusterReport(instances, (), has_ledger=True))
+
+
+def test_processes_that_disagree_do_not_break_the_exposition() -> None:
+    samples = [each for family in read_plain(disagreeing_processes()) for each in family.samples]
+    labels = {each.name: each.labels for each in samples}
+
+    assert labels["depth"] == {
+        "instance": "shop/0",
+        "service": "shop",
+        "exported_service": ODD,
+        "exported_exported_service": ODD,
+    }
+    assert labels["depth_count"].keys() == {
+        "instance",
+        "service",
+        "exported_instance",
+        "exported_job",
+    }
+    assert labels["depth_total"] == {"instance": "shop/2", "service": "shop"}
+    assert [each.value for each in samples if each.name == "microos_instance_up"] == [1, 1, 1]
+    assert labels["_0___x"].keys() == {"_1_a", "exported__1_a", "exported___name__", "instance"}

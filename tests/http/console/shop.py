@@ -18,7 +18,7 @@ from typing import Any
 import trio
 
 import microos
-from microos import log
+from microos import log, metrics
 
 HOSTILE = (
     "<script>document.title = 'changed'</script><img src=x onerror=alert(1)>\x1b[31m\x00\u202e"
@@ -37,6 +37,8 @@ async def place(item: str, count: int = 1) -> str:
     node = microos.current_node()
     cents = await node.call(take, item, count)
     await node.call(charge, cents)
+    metrics.Counter("items_sold", "Items sold.", ["item"]).labels(item).inc(count)
+    metrics.Histogram("order_cents", f"Value of an order {HOSTILE}").observe(cents)
     return f"{count} of {item}"
 
 

@@ -462,6 +462,17 @@ def test_missing_data_is_a_gap(console: Console) -> None:
         expect(page.locator(".legend b")).to_have_text("\N{EN DASH}")
 
 
+def test_application_metrics_are_shown_in_total_and_per_instance(console: Console) -> None:
+    show(console.page, "metrics")
+    metric = console.page.locator("#application-metrics tbody", has_text="items_sold")
+    expect(metric.locator("td.n").first).to_have_text(re.compile("^[1-9]"))
+
+    metric.get_by_role("button").click()
+
+    expect(metric.locator("tr", has_text="orders/0")).to_contain_text("shop-1")
+    expect(metric).to_contain_text('{item="')
+
+
 def test_the_histogram_counts_the_log_lines_of_the_time_range(console: Console) -> None:
     line = {"logger": "shop", "text": "sold", "fields": {}, "trace": "", "node": "a"}
     ages = [(901, "info"), (900, "info"), (440, "critical"), (439, "info"), (-1, "error")]

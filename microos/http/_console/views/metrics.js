@@ -6,6 +6,7 @@ import { html } from "../html.js";
 import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { EmptyState, TimeRangeSelect } from "../widgets.js";
+import { ApplicationMetrics } from "./application-metrics.js";
 
 const FORMATS = { ms: formatMs, ratio: formatPercent, "/s": formatRate };
 const COLORS = ["var(--accent-3)", "var(--accent-2)", "var(--accent)"];
@@ -57,6 +58,7 @@ export default function Metrics() {
     >
       ${(data) => html`
         <${Charts} ...${data} />
+        <${ApplicationMetrics} />
       `}
     <//>
   `;

@@ -1,0 +1,200 @@
+"""What Prometheus sees of a simulated cluster whose processes come and go."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from random import Random
+
+import pytest
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+from microos import Node
+from microos._storage.memory import MemoryDisk
+from microos._telemetry.metric_registry import MetricFamily, Sample
+from microos.errors import NoQuorumError
+from microos.metrics import Counter, Histogram
+from microos.metrics._metrics import CHECKPOINT_INTERVAL
+from microos.metrics._prometheus import render_cluster
+from microos.service import Service
+from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
+from tests.acceptance.test_client import start_client
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+Series = tuple[str, frozenset[tuple[str, str]]]
+
+
+def services(number: int) -> list[Service]:
+    return [Service("shop")] * (number >= 3)
+
+
+def place(node: Node, count: int, city: str = "berlin") -> None:
+    registry = node._kernel.telemetry.metrics
+    Counter("orders", "Orders.", ["city"], registry=registry).labels(city).inc(count)
+    for _ in range(count):
+        Histogram("order_seconds", "Duration.", registry=registry).observe(0.1)
+
+
+async def scrape(node: Node, purpose: str = "scrape") -> dict[Series, float]:
+    text = render_cluster(await node.metrics._scrape(purpose, 1.0))
+    samples = [s for family in text_string_to_metric_families(text) for s in family.samples]
+    found = {(each.name, frozenset(each.labels.items())): each.value for each in samples}
+    assert len(found) == len(samples)
+    return found
+
+
+def by_label(scraped: dict[Series, float], name: str, label: str = "instance") -> dict[str, float]:
+    return {dict(labels)[label]: v for (each, labels), v in scraped.items() if each == name}
+
+
+@pytest.mark.seeds(1)
+@pytest.mark.parametrize(
+    "role",
+    ["client", *(pytest.param(each, marks=pytest.mark.system) for each in ("member", "untrusted"))],
+)
+def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, seed: int) -> None:
+    random = Random(seed)
+    history: dict[Series, list[float]] = {}
+
+    async def start(cluster: Cluster, number: int) -> None:
+        if role == "untrusted":
+            cluster.machines[number].memory_disk = MemoryDisk()
+            await join_client(cluster, number, "shop")
+        elif role == "client":
+            await start_client(cluster, number)
+        else:
+            cluster.start(
+                number, data_dir=None, raft=cluster.settings.replace(raft={"observer": True}).raft
+            )
+            await cluster.wait_until(lambda: is_ready(cluster, number), 10.0)
+
+    async def store_samples(node: Node) -> None:
+        """Scrape as the targets of one job do, which all write to the same series."""
+        for series, value in (await scrape(node, "prometheus")).items():
+            if series[0].endswith(("_total", "_count", "_bucket")):
+                history.setdefault(series, []).append(value)
+
+    async def scenario(cluster: Cluster) -> None:
+        if role == "untrusted":
+            await form_cluster(cluster, 1, 2)
+        await cluster.ready()
+        await store_samples(cluster[0])
+        placed = 0
+        for number in (3, 4):
+            await start(cluster, number)
+        for step in range(12):
+            number, count = random.choice((3, 4)), random.randint(1, 9)
+            place(cluster[number], count, random.choice(("berlin", "paris", "rome")))
+            placed += count
+            await cluster.sleep(1.0)
+            if step % 4 == 1:  # Killed after a scrape, or after a checkpoint.
+                if step == 1:
+                    await cluster.sleep(CHECKPOINT_INTERVAL + 1.0)
+                else:
+                    await store_samples(cluster[0])
+                killed = cluster[number].id
+                cluster.crash(number)
+                await store_samples(cluster[1])
+                await cluster.wait_until(
+                    lambda killed=killed: all(
+                        m.node_id != killed or m.state.name in ("DEAD", "LEFT")
+                        for member in range(3)
+                        for m in cluster[member].members()
+                    ),
+                    60.0,
+                )
+            else:  # Most of these workers are never scraped.
+                await cluster.stop(number)
+            await start(cluster, number)
+            if step == 6:
+                await cluster.stop(2)
+                cluster.restart(2)
+                await cluster.ready()
+            if step % 3 == 0:
+                await store_samples(cluster[step // 3 % 3])
+        for number in range(3):
+            await cluster.sleep(1.0)
+            await store_samples(cluster[number])
+
+        assert not [
+            key for key, values in history.items() if any(a > b for a, b in pairwise(values))
+        ]
+        for name in ("orders_total", "order_seconds_count"):
+            own = {key: values for key, values in history.items() if key[0] == name}
+            assert sum(values[-1] - values[0] for values in own.values()) == placed
+            assert {dict(labels)["instance"] for _, labels in own} <= {"shop/0", "shop/1"}
+        assert (await cluster[1].metrics.cluster("orders")).value == placed
+        took = await cluster[2].metrics.cluster("order_seconds")
+        assert (took.value, took.quantile(0.5)) == (placed, pytest.approx(0.1, rel=0.03))
+
+    options = {"settings": SETTINGS, "first": 0} if role == "untrusted" else {"first": 3}
+    run_cluster(scenario, 5, seed=seed, services=services, **options)  # type: ignore[arg-type]
+
+
+def test_a_worker_that_returns_after_it_was_replaced_is_not_counted_twice() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        frozen = await start_client(cluster, 3)
+        place(frozen, 5)
+        assert by_label(await scrape(frozen), "orders_total") == {"shop/0": 5}
+        cluster.pause(3, 40.0)
+        began = cluster.now
+
+        scraped = await scrape(cluster[1])
+
+        assert cluster.now - began < 1.5
+        assert by_label(scraped, "microos_instance_up")["shop/0"] == 0
+        assert by_label(scraped, "orders_total") == {"shop/0": 5}
+        await cluster.sleep(30.0)
+        assert by_label(await scrape(cluster[0]), "microos_instance_up")["shop/0"] == 0
+        place(await start_client(cluster, 4), 2)
+        await cluster.sleep(1.0)
+        assert by_label(await scrape(cluster[2]), "orders_total") == {"shop/0": 7}
+        await cluster.sleep(20.0)
+        place(frozen, 1)
+        scraped = await scrape(cluster[0])
+        assert by_label(scraped, "orders_total") == {"shop/0": 8}
+        assert list(by_label(scraped, "microos_instance_up").values()) == [1] * 5
+
+    run_cluster(scenario, 5, first=3, services=services)
+
+
+def test_a_scrape_without_a_quorum_is_fast_and_says_what_is_missing() -> None:
+    async def hang(timeout: float) -> list[MetricFamily]:
+        await trio.sleep_forever()
+        raise AssertionError
+
+    async def fail(timeout: float) -> list[MetricFamily]:
+        raise NoQuorumError("no leader")
+
+    async def lag(timeout: float) -> list[MetricFamily]:
+        return [MetricFamily("lag", "gauge", "Lag.", ("service",), [Sample(("mail",), 3.0)])]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        place(await start_client(cluster, 3), 5)
+        await cluster.stop(3)
+        place(await start_client(cluster, 3), 1)
+        await cluster.sleep(1.0)
+        await scrape(cluster[0])
+        for collect in (hang, fail, lag):
+            cluster[0]._kernel.telemetry.add_cluster_metrics(collect.__name__, collect)
+        for number in (1, 2):
+            cluster.crash(number, silent=True)
+        place(cluster[3], 1)
+        began = cluster.now
+
+        scraped = await scrape(cluster[0])
+
+        assert cluster.now - began < 2.1
+        assert by_label(scraped, "orders_total") == {"shop/0": 7}
+        assert by_label(scraped, "lag", "service") == {"mail": 3}
+        up = {"n0/0": 1, "n1/0": 0, "n2/0": 0, "shop/0": 1}
+        assert by_label(scraped, "microos_instance_up") == up
+        collectors = by_label(scraped, "microos_collector_up", "collector")
+        assert collectors.items() >= {"hang": 0, "fail": 0, "lag": 1, "ledger": 0}.items()
+
+    run_cluster(scenario, 4, first=3, services=services)
