@@ -8,13 +8,14 @@ if TYPE_CHECKING:
     from microos._cluster.membership.health import Health
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
-    from microos.monitor._findings import Finding, FindingLink
     from microos.monitor._inventory import Outage
     from microos.monitor._monitor import (
         ClusterChecks,
         ClusterDenials,
         ClusterUsage,
         Denial,
+        Finding,
+        FindingLink,
         HandlerUsage,
         Monitor,
         NodeHealth,

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import msgspec
 import trio
@@ -38,7 +38,6 @@ from microos.monitor._inventory import Inventory, Outage
 from microos.router._router import Router
 
 if TYPE_CHECKING:
-    from microos.monitor._findings import Finding, FindingSource
     from microos.monitor._reachability import ReachabilityProber, ReachabilityReport
 
 CHECKS = "microos.checks"
@@ -267,6 +266,63 @@ class ClusterDenials(msgspec.Struct, frozen=True):
     """The names of the nodes that didn't respond in time."""
 
 
+Level = Literal["critical", "warning"]
+
+SubjectKind = Literal["cluster", "node", "service", "group", "lock"]
+
+
+class FindingLink(msgspec.Struct, frozen=True):
+    """A page of the web console that shows more about a `Finding`.
+
+    Example:
+        >>> microos.monitor.FindingLink("Service", "#/services/stock").href
+        '#/services/stock'
+    """
+
+    label: str
+    """The link text."""
+    href: str
+    """The page, as a URL fragment."""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A problem that needs an operator's attention, as returned by `node.monitor.findings`.
+
+    Example:
+        >>> for finding in await node.monitor.findings(probe=True):
+        ...     if finding.check == "few_voters":
+        ...         print(finding.level, finding.kind)
+        warning cluster
+    """
+
+    check: str
+    """The stable name of the rule that found the problem, such as `error_rate`."""
+    level: Level
+    """`critical` if something is broken, or if one more failure could block writes or lose data."""
+    kind: SubjectKind
+    """What `subject` names: a `node`, a `service`, a consumer `group`, a `lock`, or `cluster`."""
+    subject: str
+    """The name of the affected thing, or an empty string for the cluster as a whole."""
+    problem: str
+    """What is wrong."""
+    advice: str
+    """The remedy, which usually includes a command to run."""
+    since: float = 0.0
+    """When the problem began, as Unix time. If the cluster has no record of that, this is when the
+    reporting node first found the problem.
+    """
+    links: tuple[FindingLink, ...] = ()
+    """The console pages that lead to the cause, most useful first."""
+
+
+class FindingSource(Protocol):
+    """The health engine, as seen by `Monitor`, whose queries the engine builds on."""
+
+    async def findings(self, timeout: float, *, probe: bool) -> list[Finding]: ...
+
+    async def metrics(self) -> list[MetricFamily]: ...
+
+
 class Readiness(msgspec.Struct, frozen=True):
     """The result of a readiness probe."""
 
@@ -459,8 +515,6 @@ class Monitor(Handle):
         self._reachability_query.authorize()
         if not self._kernel.local.is_untrusted:
             return await self._engine().findings(timeout, probe=probe)
-        from microos.monitor._findings import Finding
-
         # An untrusted client holds only part of the cluster's state.
         response = await ask_member(self._kernel, FINDINGS, encode(probe), 4 * timeout)
         decode: Decoder[list[Finding]] = Decoder(list[Finding])

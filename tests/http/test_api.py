@@ -50,7 +50,7 @@ def price(item: str, count: int = 1) -> int:
 STATISTICS = {"rate", "error_rate", "p50_ms", "p99_ms"}
 HISTORIES = {"rate_history", "error_rate_history"}
 SERVICE = {
-    *("name", "health", "versions", "instances", "instances_up"),
+    *("name", "health", "versions", "instances", "instances_up", "down_since"),
     *(STATISTICS | HISTORIES),
 }
 
