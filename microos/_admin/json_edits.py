@@ -146,11 +146,12 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
             sharing.setdefault(field, []).append(i)
     for i, item in enumerate(edited):
         for field in [] if i in origins else _fields(item):
-            if len(found := sharing.get(field, ())) == 1 and found[0] in leftover:
+            if len(found := sharing.get(field, [])) == 1 and found[0] in leftover:
                 origins[i] = found[0]
                 del leftover[found[0]]
                 break
-    origins |= zip([i for i in range(len(edited)) if i not in origins], leftover, strict=False)
+    unmatched = [i for i in range(len(edited)) if i not in origins]
+    origins.update(zip(unmatched, leftover, strict=False))
     return [
         _plain(item)
         if i not in origins
