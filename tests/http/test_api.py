@@ -167,7 +167,7 @@ def test_responses_match_the_documented_schema(
             (row,) = get("/services?span=300")
             assert row.keys() == SERVICE
             assert (row["versions"], row["instances_up"]) == ({"1.2": 1.0}, 1)
-            assert (len(row["rate_history"]), max(row["rate_history"]) > 0) == (30, True)
+            assert (len(row["rate_history"]), any(row["rate_history"])) == (30, True)
 
             found = get("/services/shop")
             assert found["instances"][0].keys() >= {"node", "address", "state", "in_flight"}

@@ -185,17 +185,21 @@ class Alert(Struct):
 def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
     """Split a finding's problem into a title that is short enough for a headline, and the rest."""
     title, *details = re.split("[:;] ", finding.problem, maxsplit=1)
-    if title.partition(" ")[0] not in {*cluster.states, *cluster.services, finding.subject}:
-        title = title[0].upper() + title[1:]
+    names = {*cluster.states, *cluster.services, finding.subject}
+
+    def capitalize(text: str) -> str:
+        first = re.split("[ ,;]", text, maxsplit=1)[0]
+        return text if first in names or not first.isalpha() else text[0].upper() + text[1:]
+
     is_about_calls = finding.check == "error_rate"
     return Alert(
         f"{finding.check} {finding.subject}",
         finding.check,
         finding.subject,
         level_of(finding),
-        title,
-        "".join(details),
-        finding.advice,
+        capitalize(title),
+        "".join(f"{capitalize(each)}." for each in details),
+        f"{capitalize(finding.advice)}.",
         milliseconds(finding.since),
         [AlertLink(link.label, link.href) for link in finding.links],
         cluster.traffic.of_service(finding.subject).error_rates() if is_about_calls else [],

@@ -47,7 +47,6 @@ const ICONS = {
 
 // The details and the remedy of an alert. Commands in them are enclosed in backticks.
 export function AlertText({ text, advice }) {
-  const sentences = [text && `Details: ${text}.`, advice && `What to do: ${advice}.`];
   const renderPart = (part, i) =>
     i % 2
       ? html`
@@ -56,7 +55,7 @@ export function AlertText({ text, advice }) {
       : html`
           <span>${part}</span>
         `;
-  return sentences.filter(Boolean).join(" ").split("`").map(renderPart);
+  return [text, advice].filter(Boolean).join(" ").split("`").map(renderPart);
 }
 
 export function StatusIcon({ status }) {
