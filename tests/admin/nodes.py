@@ -55,6 +55,7 @@ from microos.kv._bucket import ConsistencyLevel, Item
 from microos.kv._kv import KvStatistics
 from microos.log._logs import LogQueryResult
 from microos.monitor._checks import CheckResult
+from microos.monitor._inventory import Outage
 from microos.monitor._monitor import ClusterChecks, Readiness, ServiceHealth
 from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
@@ -255,6 +256,9 @@ class FakeMonitor:
         return ServiceHealth("orders", "passing", 1, 0, 0), ServiceHealth(
             "stock", "critical", 0, 0, 1
         )
+
+    def outages(self) -> tuple[Outage, ...]:
+        return ()
 
     async def checks(self, *, service: str, timeout: float) -> ClusterChecks:
         if service == "shpo":

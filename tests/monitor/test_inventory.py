@@ -73,7 +73,8 @@ def test_a_lost_service_stays_down_until_it_is_forgotten(way: str) -> None:
         cluster.crash(PAYMENTS) if way == "crash" else await cluster.stop(PAYMENTS)
         await cluster.sleep(SETTLE)
         ((name, since),) = down = outages(cluster, 0, 1, 2)
-        assert (name, since) == ("payments", pytest.approx(lost_at, abs=2.0))
+        assert name == "payments"
+        assert abs(since - lost_at) < 2.0
 
         for number in range(3):
             cluster.crash(number)
