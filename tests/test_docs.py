@@ -141,6 +141,8 @@ def test_metrics_in_tables_exist() -> None:
         await cluster.ready()
         cluster[0].kv.bucket("prices", near_cache=True)
         known.update(family.name for family in cluster[0].metrics.collect())
+        scraped = await cluster[0].metrics._scrape("scrape", 1.0)
+        known.update(each.name for each in scraped.cluster.values())
 
     run_cluster(scenario, 1)
 

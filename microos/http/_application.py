@@ -163,9 +163,8 @@ def create_app(node: Any = None) -> Starlette:
 
     async def cluster_metrics(request: Request) -> Response:
         try:
-            return await scrapes.run(
-                lambda: scrape_cluster(request, get_node, _handle_of_node(get_node()))
-            )
+            scrape = partial(scrape_cluster, request.scope, request.headers, get_node)
+            return _response(await scrapes.run(lambda: scrape(_handle_of_node(get_node()))))
         except (UnauthorizedError, OverloadedError) as error:
             return _failure(error)
         except (MicroosError, RuntimeError) as error:
@@ -187,7 +186,7 @@ def create_app(node: Any = None) -> Starlette:
         routes=[
             Route("/health/live", partial(probe, live)),
             Route("/health/ready", partial(probe, ready)),
-            Route("/metrics", scrape_process),
+            Route("/metrics", lambda request: _response(scrape_process(request.headers))),
             Route("/metrics/cluster", cluster_metrics),
             Mount(
                 "/api/v1", GuardMiddleware(Router(_api(get_node), redirect_slashes=False), get_node)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
-
-from starlette.requests import Request
-from starlette.responses import Response
 
 from microos._admin.registry import operations
 from microos._cluster.workers.siblings import parent_server
@@ -17,6 +14,7 @@ from microos._telemetry.metric_registry import registry
 from microos.errors import UnauthorizedError
 from microos.http._endpoint import ApiRequest, HttpCaller
 from microos.http._guard import authenticate
+from microos.http._responses import RawResponse
 from microos.metrics._process import client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
 from microos.metrics._reports import ClusterReport
@@ -28,32 +26,36 @@ TIMEOUT_MIN, TIMEOUT_MAX = 0.1, 1.5
 """The range of seconds to wait for each process, which is a third of the scrape timeout."""
 
 
-def scrape_process(request: Request) -> Response:
+def scrape_process(headers: Mapping[str, str]) -> RawResponse:
     """Render the metrics of this process. This blocks."""
-    content_type = accepted_type(request.headers.get("accept", ""))
+    content_type = accepted_type(headers.get("accept", ""))
     # Workers share a port, so each scrape may reach a different one.
     labels = () if parent_server() is None else (("pid", str(os.getpid())),)
     text = render_metrics(registry.collect(), content_type, client_metrics(), labels)
-    return Response(text, media_type=content_type)
+    return RawResponse(status=200, body=text.encode(), headers={"Content-Type": content_type})
 
 
-def scrape_cluster(request: Request, get_node: Callable[[], Any], node: Node) -> Response:
+def scrape_cluster(
+    scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any], node: Node
+) -> RawResponse:
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
     access, timeout = node._kernel.access, TIMEOUT_MAX
     with suppress(ValueError):
-        timeout = min(timeout, max(TIMEOUT_MIN, float(request.headers.get(TIMEOUT_HEADER, "")) / 3))
-    caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", request.headers, {}, {}))
+        timeout = min(timeout, max(TIMEOUT_MIN, float(headers.get(TIMEOUT_HEADER, "")) / 3))
+    caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", headers, {}, {}))
     if not access.is_known:
         caller.wait_for(access.learn(timeout))
     if access.mode == "enforce":
-        if "authorization" not in request.headers:
+        if "authorization" not in headers:
             raise UnauthorizedError(
                 "the policy is enforced, so this path requires the token of an account with the "
                 "scope 'microos:metrics:read'; add `oauth2` to the scrape configuration",
                 reason="unauthenticated",
             )
-        caller.token = authenticate(request.scope, get_node)
+        caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
-    purpose = "prometheus" if TIMEOUT_HEADER in request.headers else "scrape"
+    purpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
     report: ClusterReport = caller.wait_for(node.metrics._scrape(purpose, timeout))
-    return Response(render_cluster(report), media_type=PLAIN)
+    return RawResponse(
+        status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}
+    )

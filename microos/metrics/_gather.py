@@ -48,7 +48,7 @@ SCRAPED = "scraped"
 SCRAPED_TTL = 300.0
 """Seconds without a scrape after which Prometheus no longer connects a sample with the last."""
 
-_decode_hashes: Decoder[set[int]] = Decoder(set[int])
+_decode_hashes: Decoder[list[int]] = Decoder(list[int])
 
 
 class MetricGathering:
@@ -100,9 +100,7 @@ class MetricGathering:
             frozen = [
                 member
                 for member in kernel.members.all()
-                if member.state is MemberState.DEAD
-                and member.is_client
-                and not (member.is_leaf or member.is_refused)
+                if member.state is MemberState.DEAD and member.is_client and not member.is_refused
             ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
             sum_slots = partial(_instances, request, view, reports, absent + frozen)
@@ -133,7 +131,7 @@ class MetricGathering:
     async def _read(self) -> bool:
         if self._request.purpose == "prometheus":
             data = await self._ledger.bucket.get(SCRAPED, timeout=self._timeout)
-            self._scraped = None if data is None else _decode_hashes(data)
+            self._scraped = None if data is None else set(_decode_hashes(data))
         self._view = await self._ledger.read(self._timeout)
         return True
 
@@ -150,7 +148,7 @@ class MetricGathering:
         hashes, zeroed = await work(partial(_zero_new_series, instances, scraped or set()))
 
         def change(data: bytes) -> bytes:
-            known = hashes | (_decode_hashes(data) if data else set())
+            known = hashes | set(_decode_hashes(data) if data else ())
             # Forget the series that have ended once they are the majority.
             return encode_in_order(sorted(known if len(known) < 2 * len(hashes) else hashes))
 
