@@ -56,7 +56,9 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"start the consuming service, or run `microos event delete-group {group.name}`",
                 group.oldest,
             )
-        # Events that are being retried have a finding of their own.
+        # Events that are being retried have a finding of their own, and would be the oldest.
+        elif group.stuck:
+            continue
         elif group.lag > group.failing and group.oldest and _is_falling_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",

@@ -152,6 +152,7 @@ class Deployment(Processes):
         with self._fault("poison-event"):
             self._publish("order.placed", email="bob.example.com")
             yield
+        persistently(self._retry_failing_events, "it is retried without further backoff")
 
     @contextmanager
     def dead_letter(self) -> Iterator[None]:
@@ -186,6 +187,10 @@ class Deployment(Processes):
             process.kill()
         yield
         self.start(*processes)
+
+    def _retry_failing_events(self) -> None:
+        for failure in self.entry.ask("event.failing", group="mailer"):
+            self.entry.ask("event.retry_one", group="mailer", id=failure["id"])
 
     def _publish(self, topic: str, **fields: str) -> None:
         event = {"topic": topic, "value": {"number": 0, **fields}, "key": "o-0", "id": "o-0"}

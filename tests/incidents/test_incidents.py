@@ -31,8 +31,8 @@ T = TypeVar("T")
 
 CLICKS_MAX = 3
 
-VARIABLES = {"$job": "microos", "$service": ".+", "$instance": ".+", "$__rate_interval": "1m"}
-"""What Grafana substitutes in the dashboard's queries by default."""
+VARIABLES = {"$job": "microos", "$service": ".+", "$instance": ".+", "$__rate_interval": "10m"}
+"""What Grafana substitutes in the dashboard's queries for all services, over a long time range."""
 
 
 class Incident(NamedTuple):
@@ -234,8 +234,10 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
     since = time.time()
 
     with on_call.during(*incidents):
-        findings = shop.doctor()
-        print("DOCTOR", verdict(findings))
+        # `doctor` finds nothing else, apart from the consequences of shipping's death.
+        expected = {(incident.check, incident.subject) for incident in incidents}
+        expected |= {("node_down", shipping), ("under_replicated", "")}
+        on_call.wait(lambda: verdict(shop.doctor()) <= expected, f"doctor finds only {expected}")
         for query in dashboard_queries():
             on_call.wait(partial(has_data, server, query), f"{query} returns data")
         for variable in dashboard()["templating"]["list"][1:]:
@@ -244,7 +246,8 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
 
     print("PENDING", server.alerts("", since=since))
     # A dead peer is a problem in its own right, whereas a dead client only costs its service.
-    related = {f"MicroosNodeDown {shipping}"} if on_call.topology == "embedded" else set()
+    is_peer = on_call.topology == "embedded"
+    related = {f"MicroosNodeDown {shipping}", "MicroosCriticalFinding"} if is_peer else set()
     assert server.alerts(since=since) - related == {incident.firing for incident in incidents}
 
 
@@ -274,5 +277,6 @@ def test_a_lost_quorum_is_reported_explained_and_resolved(on_call: OnCall) -> No
     on_call.wait(lambda: incident.firing not in on_call.prometheus.alerts(), "the alert resolves")
 
     print("PENDING", on_call.prometheus.alerts("", since=since))
-    related = ("MicroosNodeDown", "MicroosCriticalFinding")  # Dead voters, and their replicas.
-    assert {alert for alert in fired if not alert.startswith(related)} == {incident.firing}
+    # The voters are dead, and with them most replicas of the bucket that orders writes to.
+    related = re.compile(r"Microos(NodeDown|CriticalFinding)|\w+ orders$")
+    assert {alert for alert in fired if not related.match(alert)} == {incident.firing}
