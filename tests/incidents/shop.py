@@ -112,10 +112,9 @@ async def shed(call: Any, proceed: Callable[[Any], Awaitable[Any]]) -> Any:
 
 
 async def buy(node: Any, order: Order) -> None:
-    with suppress(microos.RejectedError):
-        await node.call(place, order)
-    await node.call(charge, order)
-    await node.call(quote, order)
+    for endpoint in (place, charge, quote):
+        with suppress(microos.MicroosError):  # One broken service mustn't hide the others.
+            await node.call(endpoint, order)
 
 
 async def announce(node: Any, order: Order) -> None:

@@ -46,7 +46,7 @@ class Incident(NamedTuple):
     """A regular expression that matches its alert on the overview."""
     link: str
     """The link in that alert that leads to the cause."""
-    cause: tuple[str, ...]
+    cause: tuple[str | re.Pattern[str], ...]
     """Text that must be visible after following `link` and `clicks`."""
     clicks: tuple[str, ...] = ()
     """The selectors of any further elements to click."""
@@ -165,7 +165,6 @@ def test_nothing_fires_on_a_healthy_cluster_or_in_a_rolling_restart(on_call: OnC
 
     on_call.wait_for_all_clear()
     on_call.screenshot("healthy")
-    print("PENDING", on_call.prometheus.alerts("", since=since))
     assert on_call.prometheus.alerts(since=since) == set()
 
 
@@ -199,8 +198,8 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             alert="MicroosSlowInstance",
             headline=f"[Ss]tock is slow on {slow}",
             link="Slow traces",
-            clicks=("main tbody a.cover",),
-            cause=(slow,),
+            clicks=("main tbody a.cover", "button.sp:has-text('take handler') >> nth=-1"),
+            cause=("most of it in stock", re.compile(f"^{slow}$")),
         ),
         Incident(
             shop.poison_event,
@@ -242,13 +241,15 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             on_call.wait(partial(has_data, server, query), f"{query} returns data")
         for variable in dashboard()["templating"]["list"][1:]:
             assert has_data(server, variable["definition"].partition("(")[2].rpartition(",")[0])
+        fired = server.alerts(since=since)
     on_call.wait_for_all_clear()
 
-    print("PENDING", server.alerts("", since=since))
     # A dead peer is a problem in its own right, whereas a dead client only costs its service.
     is_peer = on_call.topology == "embedded"
     related = {f"MicroosNodeDown {shipping}", "MicroosCriticalFinding"} if is_peer else set()
-    assert server.alerts(since=since) - related == {incident.firing for incident in incidents}
+    assert fired - related == {incident.firing for incident in incidents}
+    # The calls that failed during the outage stay in the engine's window, which isn't accelerated.
+    assert server.alerts(since=since) - fired - related <= {"MicroosHighErrorRate shipping"}
 
 
 def has_data(server: Prometheus, query: str) -> bool:
@@ -266,17 +267,15 @@ def test_a_lost_quorum_is_reported_explained_and_resolved(on_call: OnCall) -> No
         alert="MicroosQuorumLost",
         headline="has no leader",
         link="Nodes",
-        cause=("dead",),
+        cause=("no response", re.compile("^dead$")),
     )
     on_call.wait_for_all_clear()
     since = time.time()
 
     with on_call.during(incident):
         fired = on_call.prometheus.alerts(since=since)
-        print("DOCTOR", verdict(on_call.shop.doctor()), fired)
     on_call.wait(lambda: incident.firing not in on_call.prometheus.alerts(), "the alert resolves")
 
-    print("PENDING", on_call.prometheus.alerts("", since=since))
     # The voters are dead, and with them most replicas of the bucket that orders writes to.
     related = re.compile(r"Microos(NodeDown|CriticalFinding)|\w+ orders$")
     assert {alert for alert in fired if not related.match(alert)} == {incident.firing}
