@@ -8,15 +8,15 @@ import msgspec
 
 from microos.discovery._record import is_internal
 from microos.metrics._traffic import (
+    LENGTHS,
     PERIODS,
     POINTS,
-    SAMPLE_INTERVAL,
     CallStatistics,
     ClusterTraffic,
     TrafficHistory,
 )
 
-WINDOW_MIN, WINDOW_MAX = 2 * SAMPLE_INTERVAL, 6 * SAMPLE_INTERVAL
+WINDOW_MIN, WINDOW_MAX = 2 * LENGTHS[0], 6 * LENGTHS[0]
 """The rules examine the data points that began within the last `WINDOW_MIN` seconds. Where there is
 too little traffic for a verdict, they go back up to `WINDOW_MAX`.
 """
@@ -36,7 +36,7 @@ class RecentCalls(msgspec.Struct, frozen=True):
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
     """Merge the nodes' data points. The older ones are only decoded to date a failure."""
-    calls = _merge(history, int(WINDOW_MAX / SAMPLE_INTERVAL))
+    calls = _merge(history, int(WINDOW_MAX / LENGTHS[0]))
     has_errors = any(point.errors for each in calls.endpoints.values() for point in each.values())
     return _merge(history, POINTS) if has_errors else calls
 
