@@ -98,7 +98,7 @@ async def test_every_command_prints_json() -> None:
         ("b", "dead", "127.0.0.1:7946"),
     ]
     assert (status["ready"], status["queues"][0]["name"]) == (True, "outbox")
-    common = {"instances": 1, "endpoints": ["place"], "stale": False}
+    common = {"instances": 1, "endpoints": ["place"], "stale": False, "down_since": None}
     assert services == [
         {**common, "service": "orders", "health": "passing"},
         {**common, "service": "stock", "health": "critical"},
