@@ -30,6 +30,7 @@ import _harness as harness
 
 import microos
 import microos.aio
+from microos import metrics
 from microos._portal.proxy import handle_of
 
 RESULT = Path(__file__).parent / "results" / "cluster_scrape.txt"
@@ -57,8 +58,8 @@ def record_traffic(node: Any, number: int, count: int) -> None:
     rpc, attempt, handler = (
         registry._find(f"microos_{kind}_duration_seconds") for kind in ("rpc", "attempt", "handler")
     )
-    orders = microos.metrics.Counter("orders", "Orders placed.", ["shop"])
-    checkout = microos.metrics.Histogram("checkout_seconds", "Duration of a checkout.")
+    orders = metrics.Counter("orders", "Orders placed.", ["shop"])
+    checkout = metrics.Histogram("checkout_seconds", "Duration of a checkout.")
     peers = [member.name for member in node.members() if member.is_client][:20] or [node.name]
     for sample in range(count):
         error = None if sample % 50 else OSError()

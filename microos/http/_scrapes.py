@@ -44,7 +44,11 @@ def scrape_cluster(
         timeout = min(timeout, max(TIMEOUT_MIN, float(headers.get(TIMEOUT_HEADER, "")) / 3))
     caller = HttpCaller.from_request(node, ApiRequest("GET", "", "", headers, {}, {}))
     if not access.is_known:
-        caller.wait_for(access.learn(timeout))
+
+        async def load_policy() -> None:
+            await access.learn(timeout)
+
+        caller.wait_for(load_policy())
     if access.mode == "enforce":
         if "authorization" not in headers:
             raise UnauthorizedError(

@@ -94,7 +94,7 @@ def claim_share(kernel: Kernel, first: Kernel) -> ProcessShare | None:
     """
     with _lock:
         key = os.getpid(), kernel.local.cluster_id
-        share = _shares[key] = _shares.pop(key, None) or ProcessShare()
+        share = _shares[key] = _shares.pop(key) if key in _shares else ProcessShare()
         if len(_shares) > CLUSTERS_MAX:
             del _shares[next(iter(_shares))]
         if share.kernel is None or share.kernel.log.is_closed:

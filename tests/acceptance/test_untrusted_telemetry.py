@@ -122,7 +122,9 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         kernel.calls._handlers[METRICS] = impersonate
         assert (await member.metrics.cluster("orders")).value == 7
         deadline = kernel.runtime.clock.now() + 5
-        await kernel.calls.attempt(member.id, CHECKPOINT, encode_in_order(report), deadline)
+        await kernel.calls.attempt(
+            member._kernel.node_id, CHECKPOINT, encode_in_order(report), deadline
+        )
         orders.inc()
         assert (await member.metrics.cluster("orders")).value == 8
         assert "payments" not in render_cluster(await member.metrics._scrape("scrape", 1.0))

@@ -11,6 +11,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -175,7 +176,7 @@ def test_prometheus_counts_everything_once_through_several_targets(tmp_path: Pat
 
             for name in ("orders_total", "visits_total", "visit_seconds_count"):
                 growth = f"sum(max_over_time({name}[1h]) - min_over_time({name}[1h]))"
-                eventually(lambda growth=growth: value_of(growth) == 4, f"{name} grew by 4")
+                eventually(partial(value_of, f"{growth} == 4"), f"{name} grew by 4")
                 assert value_of(f"sum(resets({name}[1h]))") == 0
                 assert len(query(f"{name}[1h]")) == 1
             eventually(lambda: value_of("sum(orders_total)") == 4, "a plain sum was right")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 from random import Random
+from typing import Any
 
 import pytest
 import trio
@@ -48,6 +50,11 @@ async def scrape(node: Node, purpose: str = "scrape") -> dict[Series, float]:
 
 def by_label(scraped: dict[Series, float], name: str, label: str = "instance") -> dict[str, float]:
     return {dict(labels)[label]: v for (each, labels), v in scraped.items() if each == name}
+
+
+def is_gone(cluster: Cluster, node_id: str) -> bool:
+    members = (member for number in range(3) for member in cluster[number].members())
+    return all(each.node_id != node_id or each.state.name in ("DEAD", "LEFT") for each in members)
 
 
 @pytest.mark.seeds(1)
@@ -98,14 +105,7 @@ def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, 
                 killed = cluster[number].id
                 cluster.crash(number)
                 await store_samples(cluster[1])
-                await cluster.wait_until(
-                    lambda killed=killed: all(
-                        m.node_id != killed or m.state.name in ("DEAD", "LEFT")
-                        for member in range(3)
-                        for m in cluster[member].members()
-                    ),
-                    60.0,
-                )
+                await cluster.wait_until(partial(is_gone, cluster, killed), 60.0)
             else:  # Most of these workers are never scraped.
                 await cluster.stop(number)
             await start(cluster, number)
@@ -128,10 +128,11 @@ def test_increase_counts_every_order_once_while_workers_are_recycled(role: str, 
             assert {dict(labels)["instance"] for _, labels in own} <= {"shop/0", "shop/1"}
         assert (await cluster[1].metrics.cluster("orders")).value == placed
         took = await cluster[2].metrics.cluster("order_seconds")
-        assert (took.value, took.quantile(0.5)) == (placed, pytest.approx(0.1, rel=0.03))
+        assert took.value == placed
+        assert took.quantile(0.5) == pytest.approx(0.1, rel=0.03)
 
-    options = {"settings": SETTINGS, "first": 0} if role == "untrusted" else {"first": 3}
-    run_cluster(scenario, 5, seed=seed, services=services, **options)  # type: ignore[arg-type]
+    options: Any = {"settings": SETTINGS, "first": 0} if role == "untrusted" else {"first": 3}
+    run_cluster(scenario, 5, seed=seed, services=services, **options)
 
 
 def test_a_worker_that_returns_after_it_was_replaced_is_not_counted_twice() -> None:
