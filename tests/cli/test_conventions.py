@@ -43,7 +43,7 @@ COMMANDS = {words: each for words, each in EVERYTHING.items() if words not in GR
 DESTRUCTIVE = {
     *("leave", "restore", "ring force-remove", "cluster revoke", "policy remove"),
     *("account delete", "account recover", "token revoke", "config delete", "kv delete"),
-    *("db delete", "db deregister", "event delete-group", "event retention"),
+    *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
 }
 
 
