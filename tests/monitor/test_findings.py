@@ -77,7 +77,7 @@ def used(name: str, **changes: Any) -> Problem:
 
 
 def group(**changes: Any) -> Problem:
-    return lambda seen: replace(seen, groups=(replace(seen.groups[0], **changes),))
+    return lambda seen: replace(seen, groups=(replace(seen.groups[0], **changes), *seen.groups[1:]))
 
 
 def own(**changes: Any) -> Problem:
@@ -113,7 +113,9 @@ DAMAGES: dict[str, Problem] = {
             logged=(LogLine(0.0, "warning", "microos", "node.threads_stuck", {"threads": 40}),)
         ),
     ),
-    "warning: consumer group mailer is stuck or falling behind": group(lag=50, oldest=NOW - 30),
+    "warning: consumer group audit is stuck or falling behind": lambda seen: replace(
+        seen, groups=(*seen.groups, GroupInfo("audit", ("**",), ("a",), 50, 0, oldest=NOW - 30))
+    ),
     "warning: consumer group mailer is failing to handle 1 event": group(failing=1, stuck=1),
 }
 
