@@ -194,7 +194,7 @@ def admit_service(services: dict[str, ExpectedService], new: ExpectedService) ->
 def machine_of(instances: Sequence[Instance]) -> str:
     """Return the untrusted machine that runs all of the instances, or an empty string."""
     machines = {registered_id(each.node) if is_untrusted(each.node) else "" for each in instances}
-    return machines.pop() if len(machines) == 1 else ""
+    return min(machines) if len(machines) == 1 else ""
 
 
 class ObservedLoss(msgspec.Struct, frozen=True):
