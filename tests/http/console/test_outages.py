@@ -53,7 +53,7 @@ def test_an_operator_follows_a_service_from_a_failing_check_to_its_removal(tmp_p
             main = page.locator("main")
 
             with blocking.open(payments, settings=settings, seeds=nodes.seeds, client=True) as node:
-                expect(main).to_contain_text(f"check bank on {node.name} ({ERROR})")
+                expect(main).to_contain_text(f"Check bank on {node.name} ({ERROR})")
                 for view in ("services/payments", f"nodes/{node.name}"):
                     page.evaluate("view => { location.hash = '#/' + view }", view)
                     expect(page.locator("h1")).to_contain_text(view.partition("/")[0].title())
