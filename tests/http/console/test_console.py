@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from microos._base.limits import KEY_SIZE
 from microos._base.types import Address
 from microos._security.keyring import format_key
 from microos.http._server import HttpServer
+from microos.settings import ShutdownSettings
 from tests.http.console import shop as shop_program
 from tests.proc.processes import CLUSTER, TIMEOUT, Processes, free_port
 from tests.servers.programs import program
@@ -83,6 +84,7 @@ def console(
         bind=address,
         data_dir=directory / "entry",
         secret=SECRET["MICROOS_SECRET"],
+        shutdown=ShutdownSettings(drain_timeout=1.0),
     )
     chromium = program("chromium")
     expect.set_options(timeout=1000 * TIMEOUT)
@@ -90,8 +92,8 @@ def console(
     count = 2 if request.config.getoption("scale") == 1 else 7
     others.make(count, "--join", address)
     seeds = (*others.seeds, address)
-    with ExitStack() as stack:
-        # This node stops immediately if all the others have already exited.
+    # The other nodes are killed first, so this one may be unable to hand over its keys.
+    with suppress(microos.ShutdownError), ExitStack() as stack:
         node = stack.enter_context(blocking.open(limits, settings=settings, seeds=seeds))
         stack.enter_context(others)
         for process in others.all:
