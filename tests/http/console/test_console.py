@@ -25,6 +25,7 @@ from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._base.types import Address
 from microos._security.keyring import format_key
+from microos.errors import ShutdownError
 from microos.http._server import HttpServer
 from microos.settings import ShutdownSettings
 from tests.http.console import shop as shop_program
@@ -93,7 +94,7 @@ def console(
     others.make(count, "--join", address)
     seeds = (*others.seeds, address)
     # The other nodes are killed first, so this one may be unable to hand over its keys.
-    with suppress(microos.ShutdownError), ExitStack() as stack:
+    with suppress(ShutdownError), ExitStack() as stack:
         node = stack.enter_context(blocking.open(limits, settings=settings, seeds=seeds))
         stack.enter_context(others)
         for process in others.all:
