@@ -21,18 +21,19 @@ import trio
 
 from microos._base.codec import Decoder, encode_in_order
 from microos._base.types import is_untrusted
+from microos._cluster.calls.broadcast import calling_client
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.metrics._endpoints import STORE
 from microos.metrics._traffic import (
     BATCH_AGE_MAX,
     LENGTHS,
     PERIODS,
     POINTS,
-    STORE,
     ArchivedPoint,
     CallerBatches,
     HistoryPoint,
@@ -110,11 +111,8 @@ class HistoryArchive:
         """Merge a process's own batches into the archive, which needs no scope."""
         request, write = _decode_batches(call.body), self._next
         if is_untrusted(call.caller):
-            members = self._kernel.members
-            client = next((each for each in members.all() if each.node_id == call.caller), None)
-            if client is None:
-                raise UnavailableError("this member doesn't know the client yet; retry shortly")
-            request = request.attributed(client, members.may_announce)
+            client = calling_client(self._kernel, call)
+            request = request.attributed(client, self._kernel.members.may_announce)
         if any(
             max(calls.count, calls.errors, calls.rejections) > COUNT_MAX
             for batch in request.batches

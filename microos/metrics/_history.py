@@ -19,7 +19,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.handle import Handle
-from microos._cluster.calls.broadcast import ClusterQuery
+from microos._cluster.calls.broadcast import ClusterQuery, preferred_members
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import NodeStatistics
@@ -30,13 +30,13 @@ from microos._telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
+from microos.metrics._endpoints import HISTORY, STORE
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
     LENGTHS,
     PERIODS,
     POINTS,
     SAMPLE_INTERVAL,
-    STORE,
     CallerBatches,
     CallKind,
     CallStatistics,
@@ -51,9 +51,6 @@ from microos.metrics._traffic import (
 
 if TYPE_CHECKING:
     from microos.kv._kv import Kv
-
-HISTORY = "microos.history"
-"""The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
 
 NAMES_MAX = 200
 """The maximum number of endpoints to track individually.
@@ -208,8 +205,7 @@ class History(Handle):
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
         kernel = self._kernel
-        members = [kernel.log.followed, *kernel.members.with_log()]
-        archivist = kernel.node_id if self._archive else next(filter(None, members), "")
+        archivist = kernel.node_id if self._archive else next(iter(preferred_members(kernel)), "")
         query = encode(HistoryQuery(period, is_live, archivist))
         reports, missing = await self._query.ask(query, timeout)
         return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -26,21 +26,13 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
+from microos.metrics._endpoints import CHECKPOINT, GATHER, METRICS
 from microos.metrics._traffic import service_of
 
 if TYPE_CHECKING:
     from microos.kv._kv import Kv
     from microos.metrics._reporter import MetricReporter
-    from microos.metrics._reports import ClusterReport, SeriesValue
-
-METRICS = "microos.metrics"
-"""The internal endpoint that returns a node's `MetricReport`."""
-
-GATHER = "microos.metrics.gather"
-"""The internal endpoint on which a member collects the cluster's metrics for a client."""
-
-CHECKPOINT = "microos.metrics.checkpoint"
-"""The internal endpoint on which a member adds a client's own counts to the ledger."""
+    from microos.metrics._reports import ClusterReport, MetricPurpose, SeriesValue
 
 READ_SCOPE = "microos:metrics:read"
 
@@ -197,9 +189,7 @@ class Metrics(Handle):
     def _reporter(self) -> MetricReporter:
         from microos.metrics._reporter import MetricReporter  # Not needed at startup.
 
-        return MetricReporter(
-            self._kernel, self._kv, self._services, lambda: self._siblings(), GATHER, CHECKPOINT
-        )
+        return MetricReporter(self._kernel, self._kv, self._services, lambda: self._siblings())
 
     async def _measure_delay(self) -> None:
         """Measure event loop lag once a second."""
@@ -249,12 +239,16 @@ class Metrics(Handle):
                 return
         kernel.telemetry.emit("metrics", FinalCountsLost())
 
-    async def _gather(self, purpose: Any, timeout: float, name: str = "") -> ClusterReport:
+    async def _gather(
+        self, purpose: MetricPurpose, timeout: float, name: str = ""
+    ) -> ClusterReport:
         """Authorize the current actor, and collect the metrics that a `MetricRequest` selects."""
         self._query.authorize()
         return await self._scrape(purpose, timeout, name)
 
-    async def _scrape(self, purpose: Any, timeout: float, name: str = "") -> ClusterReport:
+    async def _scrape(
+        self, purpose: MetricPurpose, timeout: float, name: str = ""
+    ) -> ClusterReport:
         """Like `_gather`, for a request that the HTTP server has authorized."""
         from microos.metrics._reports import MetricRequest
 

@@ -20,8 +20,14 @@ from msgspec.structs import replace
 
 from microos._base.clock import SystemClock
 from microos._base.codec import encode_in_order
-from microos._base.types import NodeId, is_untrusted
-from microos._cluster.calls.broadcast import RELAY_MARGIN, ClusterQuery, relayed_timeout
+from microos._base.types import is_untrusted
+from microos._cluster.calls.broadcast import (
+    RELAY_MARGIN,
+    ClusterQuery,
+    calling_client,
+    preferred_members,
+    relayed_timeout,
+)
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
@@ -29,6 +35,7 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
+from microos.metrics._endpoints import CHECKPOINT, GATHER
 from microos.metrics._process import ProcessShare, claim_share, merge_by_name
 from microos.metrics._reports import (
     STORED_FACTOR,
@@ -72,13 +79,10 @@ class MetricReporter:
         kv: Callable[[], Kv],
         services: Sequence[str],
         siblings: Callable[[], Sequence[Kernel] | None],
-        gather_endpoint: str,
-        checkpoint_endpoint: str,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._kv = kv
-        self._gather_endpoint, self._checkpoint_endpoint = gather_endpoint, checkpoint_endpoint
         self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
         self._sequence = 0
         self._reusable = -inf, b""
@@ -158,13 +162,15 @@ class MetricReporter:
         """Add this node's counts to the ledger, and return whether that succeeded."""
         kernel = self._kernel
         report = replace(self._report(MetricRequest("checkpoint"), {}), is_final=is_final)
-        members = self._members() if kernel.settings.client else [kernel.node_id] * ATTEMPTS
-        for node_id in members:
+        members = (
+            preferred_members(kernel) if kernel.settings.client else [kernel.node_id] * ATTEMPTS
+        )
+        for node_id in members[:ATTEMPTS]:
             deadline = self._clock.now() + CHECKPOINT_TIMEOUT
             with suppress(MicroosError):
                 if kernel.settings.client:
                     body = encode_in_order(report)
-                    await kernel.calls.attempt(node_id, self._checkpoint_endpoint, body, deadline)
+                    await kernel.calls.attempt(node_id, CHECKPOINT, body, deadline)
                 else:
                     await self._record(report, deadline)
                 return True
@@ -180,16 +186,9 @@ class MetricReporter:
         """Serve `CHECKPOINT`, which needs no scope because a client only describes itself."""
         data: bytes | Raw = call.body
         if is_untrusted(call.caller):
-            client = next((m for m in self._kernel.members.all() if m.node_id == call.caller), None)
-            if client is None:
-                raise UnavailableError("this member doesn't know the client yet; retry shortly")
-            data = self.attribute(data, client)
+            data = self.attribute(data, calling_client(self._kernel, call))
         await self._record(decode_report(memoryview(data)), call.deadline)
         return b""
-
-    def _members(self) -> list[NodeId]:
-        members = [self._kernel.log.followed, *self._kernel.members.with_log()]
-        return [NodeId(each) for each in dict.fromkeys(members) if each is not None][:ATTEMPTS]
 
     # The cluster's metrics.
 
@@ -199,13 +198,11 @@ class MetricReporter:
         """Collect the cluster's metrics. The caller must have authorized the request."""
         kernel = self._kernel
         if kernel.local.is_untrusted or (kernel.settings.client and request.is_scrape):
-            for node_id in self._members():
+            for node_id in preferred_members(kernel)[:ATTEMPTS]:
                 deadline = self._clock.now() + 2 * timeout + RELAY_MARGIN
                 body = encode_in_order(request)
                 try:
-                    reply = await kernel.calls.attempt(
-                        node_id, self._gather_endpoint, body, deadline
-                    )
+                    reply = await kernel.calls.attempt(node_id, GATHER, body, deadline)
                     return decode_cluster_report(reply.body)
                 except UnauthorizedError:
                     raise

@@ -24,6 +24,8 @@ PLATFORM_PREFIXES = ("microos_", "process_", "python_")
 
 MetricKind = Literal["counter", "gauge", "histogram", "summary", "untyped"]
 
+MetricPurpose = Literal["query", "application", "scrape", "prometheus", "checkpoint"]
+
 SeriesKey = tuple[str, tuple[tuple[str, str], ...]]
 """A suffix of the metric name, such as `_total`, and the labels, sorted by name."""
 
@@ -56,7 +58,7 @@ MetricSets = dict[str, SeriesSet]
 class MetricRequest(msgspec.Struct, frozen=True, array_like=True):
     """Selects the metrics to collect."""
 
-    purpose: Literal["query", "application", "scrape", "prometheus", "checkpoint"]
+    purpose: MetricPurpose
     """`prometheus` is a scrape by a server that stores the samples, as opposed to `curl`."""
     name: str = ""
     """The only metric that a `query` needs."""

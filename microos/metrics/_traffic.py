@@ -42,9 +42,6 @@ Each interval is a multiple of the previous one.
 ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "kv", "commit")
 """The kinds of call that are measured by the caller, and kept after it exits (`_archive.py`)."""
 
-STORE = "microos.history.store"
-"""The internal endpoint on which a member adds `CallerBatches` to the archive."""
-
 BATCH_AGE_MAX = 300
 """Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
 
@@ -226,14 +223,6 @@ class CallSeries:
         for point in self.points:
             total.add(point)
         return total
-
-    @cached_property
-    def recent(self) -> CallStatistics:
-        """The calls of the last two points, which are 20 seconds in the shortest period."""
-        recent = CallStatistics()
-        for point in self.points[-2:]:
-            recent.add(point)
-        return recent
 
     @property
     def rate(self) -> float | None:

@@ -24,7 +24,13 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.handle import Handle
 from microos._base.types import NodeId
-from microos._cluster.calls.broadcast import ClusterQuery, ask_member, call_all, relayed_timeout
+from microos._cluster.calls.broadcast import (
+    ClusterQuery,
+    ask_member,
+    call_all,
+    calling_client,
+    relayed_timeout,
+)
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.calls.outgoing import Outcome
 from microos._cluster.calls.peer import DeferredResponder
@@ -399,12 +405,10 @@ class Traces(Handle):
 
     async def _store_for_client(self, call: IncomingCall) -> bytes:
         """Accept a client's own spans, which needs no scope."""
-        for client in self._kernel.members.all():
-            if client.node_id == call.caller:
-                for id, spans in _decode_keep(call.body).items():
-                    self._schedule(id, self._attribute([s for s in spans if s.trace == id], client))
-                return b""
-        raise UnavailableError("this member doesn't know the client yet; retry shortly")
+        client = calling_client(self._kernel, call)
+        for id, spans in _decode_keep(call.body).items():
+            self._schedule(id, self._attribute([s for s in spans if s.trace == id], client))
+        return b""
 
     def _attribute(self, found: list[Span], client: GossipMember) -> list[Span]:
         """Label spans with the client's real name, and a service that it may run."""

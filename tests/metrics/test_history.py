@@ -22,12 +22,12 @@ from microos._telemetry.durations import FACTOR, SpanDurations
 from microos._telemetry.metric_registry import Registry
 from microos.errors import ConflictError, RejectedError, RemoteError
 from microos.metrics._archive import POINT_BYTES, _merge
+from microos.metrics._endpoints import STORE
 from microos.metrics._history import KINDS, NAMES_MAX, History, HistoryQuery, PointStore
 from microos.metrics._traffic import (
     LENGTHS,
     PERIODS,
     POINTS,
-    STORE,
     CallerBatches,
     CallStatistics,
     ClusterTraffic,
@@ -292,9 +292,9 @@ def test_callers_see_the_time_before_an_instance_starts_its_handler() -> None:
         await cluster.sleep(10.0)
 
         traffic = TrafficSummary(await cluster[2].history.read(), 300)
-        assert traffic.instances["work", "n1"].recent.durations.quantile(0.5) > 0.7
-        assert traffic.instances["work", "n2"].recent.durations.quantile(0.5) < 0.1
-        assert traffic.handlers["work", "n1"].recent.durations.quantile(0.5) < 0.1
+        assert traffic.instances["work", "n1"].total.durations.quantile(0.5) > 0.7
+        assert traffic.instances["work", "n2"].total.durations.quantile(0.5) < 0.1
+        assert traffic.handlers["work", "n1"].total.durations.quantile(0.5) < 0.1
 
     work = Work(1, 2)
     run_cluster(scenario, 3, seed=1, services=work)

@@ -125,18 +125,31 @@ class ClusterQuery(Generic[T]):
         return encode_in_order(await self.collect(self._redact(body), timeout, nodes=targets))
 
 
+def preferred_members(kernel: Kernel) -> list[NodeId]:
+    """Return the members that can serve this client, starting with the one that it follows."""
+    members = dict.fromkeys([kernel.log.followed, *kernel.members.with_log()])
+    return [NodeId(each) for each in members if each is not None]
+
+
+def calling_client(kernel: Kernel, call: IncomingCall) -> GossipMember:
+    """Return the client that sent a report, or raise `UnavailableError` if it isn't known yet."""
+    for member in kernel.members.all():
+        if member.node_id == call.caller:
+            return member
+    raise UnavailableError("this member doesn't know the client yet; retry shortly")
+
+
 async def ask_member(kernel: Kernel, endpoint: str, body: bytes, timeout: float) -> bytes:
-    """Have a member run a query for this untrusted client, and return the response.
+    """Have a member run a request for this client, and return the response.
 
     Args:
         timeout: Seconds that the member waits for other nodes (see `relayed_timeout`).
     """
-    members = [kernel.log.followed, *kernel.members.with_log()]
-    member = next((NodeId(each) for each in members if each is not None), None)
-    if member is None:
+    members = preferred_members(kernel)
+    if not members:
         raise UnavailableError("no member is reachable; retry when this node is ready")
     deadline = kernel.runtime.clock.now() + timeout + RELAY_MARGIN
-    return (await kernel.calls.attempt(member, endpoint, body, deadline)).body
+    return (await kernel.calls.attempt(members[0], endpoint, body, deadline)).body
 
 
 def relayed_timeout(kernel: Kernel, call: IncomingCall) -> float:
