@@ -19,6 +19,7 @@ from typing import IO, Any, Literal
 
 from microos._base.limits import KEY_SIZE
 from microos._security.keyring import format_key
+from microos.errors import UnavailableError
 from microos.testing._daemons import EXECUTABLE
 from tests.proc.processes import CLUSTER, Process, Processes, eventually, free_port, persistently
 
@@ -113,8 +114,10 @@ class Deployment(Processes):
         )
 
     def doctor(self) -> list[dict[str, Any]]:
-        """Return the findings of `microos doctor`."""
+        """Return the findings of `microos doctor`, or raise `UnavailableError` if it fails."""
         result = self.cli("doctor", "--json")
+        if not result.stdout:  # It may time out on a busy machine.
+            raise UnavailableError(result.stderr)
         findings: list[dict[str, Any]] = json.loads(result.stdout)
         assert result.returncode == bool(findings), result
         return findings
@@ -178,8 +181,10 @@ class Deployment(Processes):
     @contextmanager
     def _fault(self, name: str) -> Iterator[None]:
         (self._faults / name).touch()
-        yield
-        (self._faults / name).unlink()
+        try:
+            yield
+        finally:
+            (self._faults / name).unlink()
 
     @contextmanager
     def _killed(self, *processes: Process) -> Iterator[None]:

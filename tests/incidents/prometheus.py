@@ -67,12 +67,18 @@ class Prometheus:
         return series
 
     def alerts(self, selector: str = 'alertstate="firing"', since: float = 0.0) -> set[str]:
-        """Return the current alerts as `NAME SUBJECT`, or all that existed since a Unix time."""
+        """Return the current alerts as `NAME SUBJECT`, or all that existed since a Unix time.
+
+        The alert of a catch-all rule goes by the name of its check.
+        """
         expression = f"ALERTS{{{selector}}}"
         if since:
             expression = f"last_over_time({expression}[{int(time.time() - since) + 1}s])"
         found = (series["metric"] for series in self.query(expression))
-        return {f"{labels['alertname']} {labels.get('subject', '')}".strip() for labels in found}
+        return {
+            f"{labels.get('check', labels['alertname'])} {labels.get('subject', '')}".strip()
+            for labels in found
+        }
 
 
 @contextmanager

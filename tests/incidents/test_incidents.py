@@ -197,9 +197,8 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             subject="stock",
             alert="MicroosSlowInstance",
             headline=f"[Ss]tock is slow on {slow}",
-            link="Slow traces",
-            clicks=("main tbody a.cover", "button.sp:has-text('take handler') >> nth=-1"),
-            cause=("most of it in stock", re.compile(f"^{slow}$")),
+            link="Service",
+            cause=(re.compile(f"^{slow}$"), re.compile(r"^[89]\d\d ms$")),
         ),
         Incident(
             shop.poison_event,
@@ -229,27 +228,24 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             cause=(f"process {shop.holder.pid}",),
         ),
     )
+    # Once shipping is dead, its port is closed and calls to it fail. A peer also had replicas.
+    consequences = {("network_path", shipping), ("error_rate", "shipping"), ("no_instance", "")}
+    consequences |= {("node_down", shipping), ("under_replicated", "")}
+    related = {f"{check} {subject}".strip() for check, subject in consequences}
+    related |= {"MicroosHighErrorRate shipping", f"MicroosNodeDown {shipping}"}
     on_call.wait_for_all_clear()
     since = time.time()
 
     with on_call.during(*incidents):
-        # `doctor` finds nothing else, apart from the consequences of shipping's death.
-        expected = {(incident.check, incident.subject) for incident in incidents}
-        expected |= {("node_down", shipping), ("under_replicated", "")}
+        expected = consequences | {(incident.check, incident.subject) for incident in incidents}
         on_call.wait(lambda: verdict(shop.doctor()) <= expected, f"doctor finds only {expected}")
         for query in dashboard_queries():
             on_call.wait(partial(has_data, server, query), f"{query} returns data")
         for variable in dashboard()["templating"]["list"][1:]:
             assert has_data(server, variable["definition"].partition("(")[2].rpartition(",")[0])
-        fired = server.alerts(since=since)
     on_call.wait_for_all_clear()
 
-    # A dead peer is a problem in its own right, whereas a dead client only costs its service.
-    is_peer = on_call.topology == "embedded"
-    related = {f"MicroosNodeDown {shipping}", "MicroosCriticalFinding"} if is_peer else set()
-    assert fired - related == {incident.firing for incident in incidents}
-    # The calls that failed during the outage stay in the engine's window, which isn't accelerated.
-    assert server.alerts(since=since) - fired - related <= {"MicroosHighErrorRate shipping"}
+    assert server.alerts(since=since) - related == {incident.firing for incident in incidents}
 
 
 def has_data(server: Prometheus, query: str) -> bool:
@@ -277,5 +273,7 @@ def test_a_lost_quorum_is_reported_explained_and_resolved(on_call: OnCall) -> No
     on_call.wait(lambda: incident.firing not in on_call.prometheus.alerts(), "the alert resolves")
 
     # The voters are dead, and with them most replicas of the bucket that orders writes to.
-    related = re.compile(r"Microos(NodeDown|CriticalFinding)|\w+ orders$")
+    related = re.compile(
+        r"MicroosNodeDown|network_path|under_replicated|replacement_paused|\w+ orders$"
+    )
     assert {alert for alert in fired if not related.match(alert)} == {incident.firing}
