@@ -42,15 +42,10 @@ from microos.kv._losses import DataLoss
 from microos.log._logs import LogQueryResult
 from microos.metrics._metrics import ClusterMetric, ServiceCalls
 from microos.metrics._traffic import TrafficHistory
+from microos.monitor._findings import Finding
 from microos.monitor._inventory import Outage
-from microos.monitor._monitor import (
-    ClusterChecks,
-    ClusterDenials,
-    ClusterUsage,
-    Finding,
-    NodeHealth,
-    ServiceHealth,
-)
+from microos.monitor._monitor import ClusterChecks, ClusterDenials, NodeHealth, ServiceHealth
+from microos.monitor._usage import ClusterUsage
 from microos.router._choice import SelectedInstance
 from microos.router._explain import RankedInstance
 from microos.router._policy import Policy

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, NodeTraffic, TrafficHistory
     from microos.monitor._checks import CheckResult
-    from microos.monitor._monitor import Finding
+    from microos.monitor._findings import Finding
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The length, in seconds, of the time window that statistics and charts cover."""
@@ -247,7 +247,7 @@ def level_of(finding: Finding) -> HealthLevel:
 
 async def current_findings(node: Node) -> list[Finding]:
     """Return the findings for a view, which has already authorized its caller."""
-    from microos.monitor._monitor import Finding
+    from microos.monitor._findings import Finding
 
     try:
         with node._kernel.access.exempt():

@@ -8,20 +8,17 @@ if TYPE_CHECKING:
     from microos._cluster.membership.health import Health
     from microos._cluster.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
+    from microos.monitor._findings import Finding, FindingLink
     from microos.monitor._inventory import Outage
     from microos.monitor._monitor import (
         ClusterChecks,
         ClusterDenials,
-        ClusterUsage,
         Denial,
-        Finding,
-        FindingLink,
-        HandlerUsage,
         Monitor,
         NodeHealth,
-        ResourceUsage,
         ServiceHealth,
     )
+    from microos.monitor._usage import ClusterUsage, HandlerUsage, ResourceUsage
 
 __all__ = [
     "CheckResult",

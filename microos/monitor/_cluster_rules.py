@@ -9,8 +9,7 @@ from microos._base import limits
 from microos._base.types import region_of
 from microos._telemetry.log_record import LogRecord
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
-from microos.monitor._findings import format_names
-from microos.monitor._monitor import Finding
+from microos.monitor._findings import Finding, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS

@@ -26,9 +26,8 @@ from microos.errors import MicroosError
 from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._event_rules import EVENT_RULES
-from microos.monitor._findings import subject_link
+from microos.monitor._findings import Finding, subject_link
 from microos.monitor._lock_rules import check_locks
-from microos.monitor._monitor import Finding
 from microos.monitor._network_rules import check_network
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
 from microos.monitor._service_rules import SERVICE_RULES

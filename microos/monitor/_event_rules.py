@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 from microos.event._delegated import GroupInfo
 from microos.event._events import LAG_MAX
-from microos.monitor._findings import format_names, pluralize
-from microos.monitor._monitor import Finding
+from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
 CATCH_UP_TIME = 300.0

@@ -1,16 +1,66 @@
-"""The helpers with which the health rules word their findings."""
+"""The results of the health rules, and the helpers that format them."""
 
 from collections.abc import Iterable
-from urllib.parse import quote
+from typing import Literal
 
-from microos.monitor._monitor import FindingLink, SubjectKind
+import msgspec
 
 LISTED_NAMES_MAX = 5
 """The number of names that a finding lists before it summarizes the rest as a count."""
 
+Level = Literal["critical", "warning"]
+
+SubjectKind = Literal["cluster", "node", "service", "group", "lock"]
+
+
+class FindingLink(msgspec.Struct, frozen=True):
+    """A page of the web console that shows more about a `Finding`.
+
+    Example:
+        >>> microos.monitor.FindingLink("Service", "#/services/stock").href
+        '#/services/stock'
+    """
+
+    label: str
+    """The link text."""
+    href: str
+    """The page, as a URL fragment."""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A problem that needs an operator's attention, as returned by `node.monitor.findings`.
+
+    Example:
+        >>> for finding in await node.monitor.findings(probe=True):
+        ...     if finding.check == "few_voters":
+        ...         print(finding.level, finding.kind)
+        warning cluster
+    """
+
+    check: str
+    """The stable name of the rule that found the problem, such as `error_rate`."""
+    level: Level
+    """`critical` if something is broken, or if one more failure could block writes or lose data."""
+    kind: SubjectKind
+    """What `subject` names: a `node`, a `service`, a consumer `group`, a `lock`, or `cluster`."""
+    subject: str
+    """The name of the affected thing, or an empty string for the cluster as a whole."""
+    problem: str
+    """What is wrong."""
+    advice: str
+    """The remedy, which usually includes a command to run."""
+    since: float = 0.0
+    """When the problem began, as Unix time. If the cluster has no record of that, this is when the
+    reporting node first found the problem.
+    """
+    links: tuple[FindingLink, ...] = ()
+    """The console pages that lead to the cause, most useful first."""
+
 
 def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
     """Return the link to the console page that shows a subject."""
+    from urllib.parse import quote  # Not needed at startup.
+
     name = quote(subject, safe="")
     return {
         "cluster": FindingLink("Nodes", "#/nodes"),

@@ -12,8 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from urllib.parse import urlencode
 
-from microos.monitor._findings import pluralize
-from microos.monitor._monitor import Finding, FindingLink
+from microos.monitor._findings import Finding, FindingLink, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.settings import SyncSettings
 from microos.sync._messages import LockUsage, lock_resource

@@ -7,10 +7,10 @@ statistics aren't replicated, so reading them requires querying every node.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 import trio
@@ -26,15 +26,14 @@ from microos._cluster.membership.health import HEALTH, Health, health_of
 from microos._net.diagnostics import LinkUp
 from microos._security.access import AccessDenied
 from microos._telemetry import process_metrics as process
-from microos._telemetry.distribution import Distribution
-from microos._telemetry.durations import FAILED
 from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos._telemetry.span import CANCELLED
 from microos.discovery._discovery import Discovery, nodes_serving
-from microos.discovery._record import is_internal, services_of
+from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._checks import BoundCheck, CheckResult, CheckRunner
+from microos.monitor._findings import Finding
 from microos.monitor._inventory import Inventory, Outage
+from microos.monitor._usage import ClusterUsage, ResourceUsage, UsageAndSymptoms, usage_from_metrics
 from microos.router._router import Router
 
 if TYPE_CHECKING:
@@ -146,94 +145,6 @@ class NodeHealth(msgspec.Struct, frozen=True):
     """Maps the member's services to their health, as of its latest announcement."""
 
 
-class HandlerUsage(msgspec.Struct, frozen=True):
-    """Statistics for the calls that a node has handled on one endpoint since it started.
-
-    Example:
-        >>> stock = microos.Service("stock")
-        >>> @stock.rpc
-        ... async def take(item: str) -> None: ...
-        >>> await node.call(take, "book")
-        >>> (usage,) = (await node.monitor.statistics()).nodes
-        >>> [(each.endpoint, each.count, each.errors) for each in usage.handlers]
-        [('stock.take', 1, 0)]
-    """
-
-    endpoint: str
-    """The endpoint name, `service.function`."""
-    count: int
-    """The total number of calls, including failed and dropped ones."""
-    errors: int
-    """The number of calls whose handler failed. A `RejectedError` isn't a failure."""
-    dropped: int
-    """The number of calls whose caller never received a result, for example after a timeout."""
-    mean: float
-    """The mean duration, in seconds."""
-    deviation: float
-    """The standard deviation of the duration, in seconds."""
-    p95: float
-    """The 95th percentile of the duration, in seconds."""
-
-
-class ResourceUsage(msgspec.Struct, frozen=True):
-    """The resource usage of a node's process. Values unavailable on the platform are set to 0.
-
-    Example:
-        >>> (usage,) = (await node.monitor.statistics()).nodes
-        >>> usage.node == node.name, usage.memory > 0
-        (True, True)
-    """
-
-    node: str
-    """The node's name."""
-    cpu: float
-    """The CPU time used since the process started, in seconds."""
-    memory: int
-    """The resident memory, in bytes."""
-    threads: int
-    """The number of threads."""
-    open_files: int
-    """The number of open file descriptors, including sockets."""
-    loop_delay: float
-    """The 99th percentile of event loop lag, in seconds."""
-    gc_pause: float
-    """The total time spent in garbage collection, in seconds."""
-    handlers: list[HandlerUsage]
-    """Statistics for each endpoint, sorted by endpoint name."""
-    files_max: int = 0
-    """The limit on open file descriptors."""
-    disk_free: float = 0.0
-    """The free space available to the data directory, in bytes."""
-    disk_size: float = 0.0
-    """The size of the data directory's file system in bytes, or 0 without a data directory."""
-    version: str = ""
-    """The version of microos that the node runs."""
-    time: float = 0.0
-    """The node's wall clock, as Unix time."""
-    reason: str = ""
-    """Why the node isn't ready, or an empty string if it is."""
-    unheard: tuple[str, ...] = ()
-    """The names of members that this node can't communicate with, although other nodes can."""
-
-
-UsageAndSymptoms = tuple[ResourceUsage, bytes]
-
-
-class ClusterUsage(msgspec.Struct, frozen=True):
-    """The result of `node.monitor.statistics`.
-
-    Example:
-        >>> found = await node.monitor.statistics()
-        >>> len(found.nodes), found.missing
-        (1, ())
-    """
-
-    nodes: list[ResourceUsage]
-    """The usage of each node, sorted by node name."""
-    missing: tuple[str, ...]
-    """The names of the nodes that didn't respond in time."""
-
-
 class Denial(AccessDenied, frozen=True):
     """A group of identical requests that were denied, or would be if the policy were enforced.
 
@@ -264,55 +175,6 @@ class ClusterDenials(msgspec.Struct, frozen=True):
     """The denials, most frequent first."""
     missing: tuple[str, ...]
     """The names of the nodes that didn't respond in time."""
-
-
-Level = Literal["critical", "warning"]
-
-SubjectKind = Literal["cluster", "node", "service", "group", "lock"]
-
-
-class FindingLink(msgspec.Struct, frozen=True):
-    """A page of the web console that shows more about a `Finding`.
-
-    Example:
-        >>> microos.monitor.FindingLink("Service", "#/services/stock").href
-        '#/services/stock'
-    """
-
-    label: str
-    """The link text."""
-    href: str
-    """The page, as a URL fragment."""
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """A problem that needs an operator's attention, as returned by `node.monitor.findings`.
-
-    Example:
-        >>> for finding in await node.monitor.findings(probe=True):
-        ...     if finding.check == "few_voters":
-        ...         print(finding.level, finding.kind)
-        warning cluster
-    """
-
-    check: str
-    """The stable name of the rule that found the problem, such as `error_rate`."""
-    level: Level
-    """`critical` if something is broken, or if one more failure could block writes or lose data."""
-    kind: SubjectKind
-    """What `subject` names: a `node`, a `service`, a consumer `group`, a `lock`, or `cluster`."""
-    subject: str
-    """The name of the affected thing, or an empty string for the cluster as a whole."""
-    problem: str
-    """What is wrong."""
-    advice: str
-    """The remedy, which usually includes a command to run."""
-    since: float = 0.0
-    """When the problem began, as Unix time. If the cluster has no record of that, this is when the
-    reporting node first found the problem.
-    """
-    links: tuple[FindingLink, ...] = ()
-    """The console pages that lead to the cause, most useful first."""
 
 
 class FindingSource(Protocol):
@@ -712,7 +574,7 @@ class Monitor(Handle):
                 free, size = await kernel.runtime.disk.space()
         families = [*process.collect(), *kernel.telemetry.metrics.collect(has_sources=False)]
         return msgspec.structs.replace(
-            _usage(self._name, {family.name: family for family in families}),
+            usage_from_metrics(self._name, {family.name: family for family in families}),
             disk_free=free,
             disk_size=size,
             version=process.microos_version(),
@@ -752,49 +614,3 @@ def _node_health(member: GossipMember, started: float) -> NodeHealth:
         health.since if is_alive and health.since else started + member.since,
         dict(services_of(member)),
     )
-
-
-def _usage(node: str, families: dict[str, MetricFamily]) -> ResourceUsage:
-    def value(name: str) -> float:
-        found = families[name].samples[0].value if name in families else 0.0
-        assert isinstance(found, float)
-        return found
-
-    delay = families["microos_loop_delay_seconds"].samples[0].value
-    assert isinstance(delay, Distribution)
-    return ResourceUsage(
-        node=node,
-        cpu=value("process_cpu_seconds"),
-        memory=int(value("process_resident_memory_bytes")),
-        threads=int(value("process_threads")),
-        open_files=int(value("process_open_fds")),
-        files_max=int(value("process_max_fds")),
-        loop_delay=delay.quantile(0.99),
-        gc_pause=value("python_gc_pause_seconds"),
-        handlers=list(_handlers(families["microos_handler_duration_seconds"])),
-    )
-
-
-def _handlers(durations: MetricFamily) -> Iterator[HandlerUsage]:
-    """Yield the statistics for each endpoint.
-
-    Args:
-        durations: The handler latency histogram, labelled by endpoint, outcome and error.
-    """
-    totals: dict[str, Distribution] = {}
-    counts: Counter[tuple[str, str]] = Counter()
-    for (endpoint, outcome, error), duration in durations.samples:
-        if not is_internal(endpoint):
-            assert isinstance(duration, Distribution)
-            totals.setdefault(endpoint, Distribution()).merge(duration)
-            counts[endpoint, CANCELLED if error == "UncertainError" else outcome] += duration.count
-    for endpoint, total in sorted(totals.items()):
-        yield HandlerUsage(
-            endpoint,
-            count=total.count,
-            errors=counts[endpoint, FAILED],
-            dropped=counts[endpoint, CANCELLED],
-            mean=total.mean,
-            deviation=total.deviation,
-            p95=total.quantile(0.95),
-        )

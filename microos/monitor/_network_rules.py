@@ -10,8 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from microos._base.types import Address
 from microos.monitor._dial_back import is_translated
-from microos.monitor._findings import LISTED_NAMES_MAX, format_names
-from microos.monitor._monitor import Finding, Level
+from microos.monitor._findings import LISTED_NAMES_MAX, Finding, Level, format_names
 from microos.monitor._reachability import PathResult, ReachabilityReport
 from microos.monitor._snapshot import ClusterSnapshot
 

@@ -9,8 +9,7 @@ from urllib.parse import quote
 
 from microos._base.types import region_of
 from microos.metrics._traffic import CallStatistics, service_of
-from microos.monitor._findings import format_names, pluralize, subject_link
-from microos.monitor._monitor import Finding, FindingLink
+from microos.monitor._findings import Finding, FindingLink, format_names, pluralize, subject_link
 from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
 from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot
 

@@ -36,10 +36,11 @@ from microos.kv._losses import DataLoss
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
 from microos.monitor._inventory import Outage
-from microos.monitor._monitor import Monitor, ResourceUsage, ServiceHealth, UsageAndSymptoms
+from microos.monitor._monitor import Monitor, ServiceHealth
 from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls, recent_calls
 from microos.monitor._symptoms import Symptoms, read_symptoms
+from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage

@@ -17,7 +17,7 @@ from microos.errors import NoQuorumError, RejectedError, ShutdownError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.monitor._monitor import Finding
+    from microos.monitor._findings import Finding
     from microos.router._statistics import EndpointStatistics
 
 DOCTOR_WAIT = 1.0

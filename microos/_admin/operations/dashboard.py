@@ -30,7 +30,7 @@ from microos._security.access import current_identity
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.monitor._monitor import Finding
+    from microos.monitor._findings import Finding
 
 EVENT_MESSAGES = {
     "breaker.opened": (
