@@ -26,7 +26,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.metrics._ledger import LedgerView, MetricLedger, SlotCounts, slots_by_reporter
+from microos.metrics._ledger import LedgerView, MetricLedger, SlotTotals, slots_by_reporter
 from microos.metrics._reports import (
     ClusterReport,
     InstanceMetrics,
@@ -196,7 +196,7 @@ def _instances(
     slots = slots_by_reporter(directory)
     found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in slots]
     for slot, tenants in sorted(directory.items()):
-        record = counts.get(slot, SlotCounts())
+        record = counts.get(slot, SlotTotals())
         running = [each.reporter for each in tenants if not each.has_exited]
         present = [responded[reporter] for reporter in running if reporter in responded]
         for report in present:

@@ -79,7 +79,7 @@ SlotDirectory = dict[str, list[SlotTenant]]
 """The tenants of each slot, the current one last."""
 
 
-class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
+class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
     """The counters and histograms of a slot's tenants."""
 
     exited: MetricSets = {}
@@ -91,7 +91,7 @@ class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
     written: float = 0.0
     """When the record was stored, as Unix time."""
 
-    def with_report(self, reporter: str, metrics: MetricSets) -> "SlotCounts":
+    def with_report(self, reporter: str, metrics: MetricSets) -> "SlotTotals":
         """Return the record with a tenant's newer values, or itself if there are none."""
         if reporter in self.closed:
             return self
@@ -107,12 +107,12 @@ class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
         others = {key: entry for key, entry in self.entries.items() if key != reporter}
         return replace(self, entries=others | {reporter: known | changed})
 
-    def without_entry(self, reporter: str) -> "SlotCounts":
+    def without_entry(self, reporter: str) -> "SlotTotals":
         """Return the record with a tenant's entry added to `exited`."""
         entries = dict(self.entries)
         return replace(self, exited=add([self.exited, entries.pop(reporter, {})]), entries=entries)
 
-    def without_callees(self, known: Collection[str]) -> "SlotCounts":
+    def without_callees(self, known: Collection[str]) -> "SlotTotals":
         """Return the record without attempts sent to forgotten nodes, whose names never return."""
 
         def prune(metrics: MetricSets) -> MetricSets:
@@ -131,11 +131,11 @@ class LedgerView(msgspec.Struct):
     """The whole ledger, as one node has read it."""
 
     directory: SlotDirectory = {}
-    counts: dict[str, SlotCounts] = {}
+    counts: dict[str, SlotTotals] = {}
 
 
 _decode_directory: Decoder[SlotDirectory] = Decoder(SlotDirectory)
-_decode_counts: Decoder[SlotCounts] = Decoder(SlotCounts)
+_decode_counts: Decoder[SlotTotals] = Decoder(SlotTotals)
 
 
 def group_of(slot: str) -> str:
@@ -214,13 +214,13 @@ class MetricLedger:
 
     async def write(
         self, slot: str, reports: Collection[MetricReport], timeout: float
-    ) -> SlotCounts:
+    ) -> SlotTotals:
         """Add its tenants' reports to a slot, renew its TTL, and return the stored record."""
         stored = [(each, downscale(cumulative(each.metrics), STORED_FACTOR)) for each in reports]
         names, results = {OVERFLOW, *(each.name for each in self._kernel.members.all())}, []
 
         def change(data: bytes) -> bytes:
-            counts = _decode_counts(data) if data else SlotCounts()
+            counts = _decode_counts(data) if data else SlotTotals()
             for report, metrics in stored:
                 counts = counts.with_report(report.reporter, metrics)
                 if report.is_final and report.reporter not in counts.closed:
@@ -234,7 +234,7 @@ class MetricLedger:
         await self.bucket.update(slot, change, initial=b"", ttl=TTL, timeout=timeout)
         return results[-1]
 
-    def _encode_within_limit(self, counts: SlotCounts) -> bytes:
+    def _encode_within_limit(self, counts: SlotTotals) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""
         while len(data := encode_in_order(counts)) > limits.KV_VALUE_MAX - limits.KIB:
             parts = [counts.exited, *counts.entries.values()]
@@ -262,7 +262,7 @@ class MetricLedger:
             if group_of(slot) in groups and now > counts.written + TTL / 7:
                 due[slot] = []
         for report in reports:
-            counts = view.counts.get(slot := slots[report.reporter], SlotCounts())
+            counts = view.counts.get(slot := slots[report.reporter], SlotTotals())
             metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
             if counts.with_report(report.reporter, metrics) is not counts:
                 due.setdefault(slot, []).append(replace(report, metrics=metrics))
