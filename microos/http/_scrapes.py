@@ -15,7 +15,7 @@ from microos.errors import UnauthorizedError
 from microos.http._endpoint import ApiRequest, HttpCaller
 from microos.http._guard import authenticate
 from microos.http._responses import RawResponse
-from microos.metrics._process import client_metrics
+from microos.metrics._process import prometheus_client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
 from microos.metrics._reports import ClusterReport
 
@@ -31,7 +31,7 @@ def scrape_process(headers: Mapping[str, str]) -> RawResponse:
     content_type = accepted_type(headers.get("accept", ""))
     # Workers share a port, so each scrape may reach a different one.
     labels = () if parent_server() is None else (("pid", str(os.getpid())),)
-    text = render_metrics(registry.collect(), content_type, client_metrics(), labels)
+    text = render_metrics(registry.collect(), content_type, prometheus_client_metrics(), labels)
     return RawResponse(status=200, body=text.encode(), headers={"Content-Type": content_type})
 
 

@@ -209,9 +209,11 @@ class Metrics(Handle):
         if self._siblings() is not None:
             metrics += list(process_registry._metrics.values())
             if "prometheus_client" in sys.modules:
-                from microos.metrics._process import client_counts
+                from microos.metrics._process import prometheus_client_counts
 
-                values += (v for each in client_counts().values() for v in each.series.values())
+                values += (
+                    v for each in prometheus_client_counts().values() for v in each.series.values()
+                )
         values += (s.value for m in metrics if m.kind != "gauge" for s in m.collect().samples)
         counts = (each.count if isinstance(each, Distribution) else each for each in values)
         return [count for count in counts if count > 0]

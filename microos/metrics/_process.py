@@ -61,14 +61,16 @@ class ProcessShare:
             *registry.collect(has_sources=False),
             *map(registry._with_labels, process_metrics.collect()),
         ]
-        found = select(merge_by_name(from_families(families), client_counts()))
+        found = select(merge_by_name(from_families(families), prometheus_client_counts()))
         self._reported |= {key: each for key, each in found.items() if each.is_cumulative}
         return subtract(found, self._baseline)
 
     async def callbacks(self, timeout: float) -> MetricSets:
         """Return the metrics that application code computes, which may block or fail."""
         sources = [each for each in registry._sources if each is not process_metrics.collect]
-        readers = [partial(_read_source, each) for each in sources] + _client_readers(counts=False)
+        readers = [partial(_read_source, each) for each in sources] + _collector_readers(
+            counts=False
+        )
         if not readers:
             return {}
         with trio.move_on_after(timeout):
@@ -108,17 +110,17 @@ def merge_by_name(first: MetricSets, second: MetricSets) -> MetricSets:
     return first | {key: each for key, each in second.items() if each.name not in names}
 
 
-def client_counts() -> MetricSets:
+def prometheus_client_counts() -> MetricSets:
     """Return the counters, histograms and summaries of `prometheus_client`."""
-    return _read_all(_client_readers(counts=True), has_state=False)
+    return _read_all(_collector_readers(counts=True), has_state=False)
 
 
-def client_metrics() -> MetricSets:
+def prometheus_client_metrics() -> MetricSets:
     """Return everything in the default registry of `prometheus_client`. This may block."""
-    return client_counts() | _read_all(_client_readers(counts=False), has_state=False)
+    return prometheus_client_counts() | _read_all(_collector_readers(counts=False), has_state=False)
 
 
-def _client_readers(*, counts: bool) -> list[Callable[[], MetricSets]]:
+def _collector_readers(*, counts: bool) -> list[Callable[[], MetricSets]]:
     """Return a function for each of the default registry's counting, or other, collectors."""
     client: Any = sys.modules.get("prometheus_client")
     # Another thread may be in the middle of importing the package.
