@@ -34,12 +34,12 @@ from microos.metrics._reports import (
     MetricRequest,
     MetricSets,
     SeriesKey,
-    add,
     collector_states,
     cumulative,
     decode_report,
     downscale,
     from_families,
+    sum_metrics,
 )
 
 SCRAPED = "scraped"
@@ -206,7 +206,11 @@ def _instances(
         # take each step back for a counter reset.
         if request.is_scrape and not has_ledger and not present:
             parts = []
-        metrics = add(downscale(each, 1) for each in parts) if request.is_scrape else add(parts)
+        metrics = (
+            sum_metrics(downscale(each, 1) for each in parts)
+            if request.is_scrape
+            else sum_metrics(parts)
+        )
         instance = InstanceMetrics(slot, tenants[-1].service, metrics)
         if present:
             *returned, holder = present

@@ -35,9 +35,9 @@ from microos.metrics._reports import (
     STORED_FACTOR,
     MetricReport,
     MetricSets,
-    add,
     cumulative,
     downscale,
+    sum_metrics,
 )
 
 BUCKET = "microos.metrics"
@@ -110,7 +110,9 @@ class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
     def without_entry(self, reporter: str) -> "SlotTotals":
         """Return the record with a tenant's entry added to `exited`."""
         entries = dict(self.entries)
-        return replace(self, exited=add([self.exited, entries.pop(reporter, {})]), entries=entries)
+        return replace(
+            self, exited=sum_metrics([self.exited, entries.pop(reporter, {})]), entries=entries
+        )
 
     def without_callees(self, known: Collection[str]) -> "SlotTotals":
         """Return the record without attempts sent to forgotten nodes, whose names never return."""

@@ -27,7 +27,7 @@ from microos.metrics._reports import (
     collector_states,
     from_families,
     series_key,
-    subtract,
+    subtract_metrics,
 )
 
 CLUSTERS_MAX = 16
@@ -63,7 +63,7 @@ class ProcessShare:
         ]
         found = select(merge_by_name(from_families(families), prometheus_client_counts()))
         self._reported |= {key: each for key, each in found.items() if each.is_cumulative}
-        return subtract(found, self._baseline)
+        return subtract_metrics(found, self._baseline)
 
     async def callbacks(self, timeout: float) -> MetricSets:
         """Return the metrics that application code computes, which may block or fail."""

@@ -221,7 +221,7 @@ def add_values(first: SeriesValue, second: SeriesValue) -> SeriesValue:
     return first + second if isinstance(first, float) and isinstance(second, float) else second
 
 
-def add(parts: Iterable[MetricSets]) -> MetricSets:
+def sum_metrics(parts: Iterable[MetricSets]) -> MetricSets:
     """Sum metrics series by series. The last part's help text and bucket range apply."""
     total: MetricSets = {}
     for metrics in parts:
@@ -236,7 +236,7 @@ def add(parts: Iterable[MetricSets]) -> MetricSets:
     return total
 
 
-def subtract(metrics: MetricSets, baseline: MetricSets) -> MetricSets:
+def subtract_metrics(metrics: MetricSets, baseline: MetricSets) -> MetricSets:
     """Return what has been recorded since `baseline`."""
     result = dict(metrics)
     for key, before in baseline.items():
