@@ -76,10 +76,10 @@ class MetricGathering:
         kernel, request = self._kernel, self._request
         async with trio.open_nursery() as nursery:
             for name in kernel.telemetry.cluster_collectors if request.is_scrape else ():
-                nursery.start_soon(self._attempt, name, self._deadline, self._collect, name)
+                nursery.start_soon(self._run_step, name, self._deadline, self._collect, name)
             async with trio.open_nursery() as reading:
                 deadline = self._clock.now() + self._timeout
-                reading.start_soon(self._attempt, "ledger", deadline, self._read)
+                reading.start_soon(self._run_step, "ledger", deadline, self._read)
                 responses, missing = await query.collect(encode_in_order(request), self._timeout)
             reports, has_ledger = [], self._states["ledger"]
             for name, response in sorted(responses.items()):
@@ -89,7 +89,7 @@ class MetricGathering:
                     missing += (name,)
                 await trio.lowlevel.checkpoint()
             if has_ledger:
-                await self._attempt("ledger", self._deadline, self._store, reports)
+                await self._run_step("ledger", self._deadline, self._store, reports)
             # A node that has left in the meantime isn't missing.
             absent = [
                 member
@@ -103,15 +103,15 @@ class MetricGathering:
                 if member.state is MemberState.DEAD and member.is_client and not member.is_refused
             ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
-            sum_slots = partial(_instances, request, view, reports, absent + frozen)
+            sum_slots = partial(_combine_instances, request, view, reports, absent + frozen)
             instances = await kernel.runtime.work(partial(sum_slots, has_ledger=has_ledger))
             if request.purpose == "prometheus" and has_ledger:
-                await self._attempt("series", self._deadline, self._start_at_zero, instances)
+                await self._run_step("series", self._deadline, self._start_at_zero, instances)
         self._states.pop("series", None)
         cluster = self._collected | collector_states(self._states) if request.is_scrape else {}
         return ClusterReport(instances, tuple(sorted(m.name for m in absent)), has_ledger, cluster)
 
-    async def _attempt(
+    async def _run_step(
         self, name: str, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
     ) -> None:
         """Run a step with this node's own authority, and note whether it succeeded in time."""
@@ -181,7 +181,7 @@ def _zero_new_series(
     return hashes, zeroed
 
 
-def _instances(
+def _combine_instances(
     request: MetricRequest,
     view: LedgerView,
     reports: Sequence[MetricReport],
@@ -214,8 +214,10 @@ def _instances(
         instance = InstanceMetrics(slot, tenants[-1].service, metrics)
         if present:
             *returned, holder = present
-            found += (_by_node_name(each, _current(each)) for each in returned)
-            instance = replace(_by_node_name(holder, metrics | _current(holder)), instance=slot)
+            found += (_by_node_name(each, _non_cumulative(each)) for each in returned)
+            instance = replace(
+                _by_node_name(holder, metrics | _non_cumulative(holder)), instance=slot
+            )
         elif not tenants[-1].has_exited and (member := silent.pop(tenants[-1].node_id, None)):
             instance = replace(instance, node=member.name)
         if instance.metrics or instance.node:
@@ -232,7 +234,7 @@ def _instances(
     return found
 
 
-def _current(report: MetricReport) -> MetricSets:
+def _non_cumulative(report: MetricReport) -> MetricSets:
     return {key: each for key, each in report.metrics.items() if not each.is_cumulative}
 
 
