@@ -74,7 +74,7 @@ class HistoryQuery(msgspec.Struct, frozen=True, array_like=True):
     period: int
     is_live: bool = False
     """Whether to return only the two most recent points."""
-    archivist: str = ""
+    archive_reader: str = ""
     """The ID of the member that should add the archive to its report."""
 
 
@@ -205,8 +205,10 @@ class History(Handle):
         if period not in PERIODS:
             raise ValueError(f"period must be one of {', '.join(map(str, PERIODS))}, got {period}")
         kernel = self._kernel
-        archivist = kernel.node_id if self._archive else next(iter(preferred_members(kernel)), "")
-        query = encode(HistoryQuery(period, is_live, archivist))
+        archive_reader = (
+            kernel.node_id if self._archive else next(iter(preferred_members(kernel)), "")
+        )
+        query = encode(HistoryQuery(period, is_live, archive_reader))
         reports, missing = await self._query.ask(query, timeout)
         return TrafficHistory(self._clock.wall(), self._clock.now(), reports, missing)
 
@@ -221,17 +223,17 @@ class History(Handle):
 
     async def _leave(self) -> None:
         self._sample()
-        if self._has_news() and self._kernel.members.with_log():
+        if self._has_unarchived_batches() and self._kernel.members.with_log():
             deadline = self._clock.now() + STORE_TIMEOUT
             with self._kernel.quorum_probe.until_cluster_gone(), self._clock.timeout_at(deadline):
                 await self._store(STORE_TIMEOUT / 2)
 
-    def _has_news(self) -> bool:
+    def _has_unarchived_batches(self) -> bool:
         return bool(self._batches) and self._batches[-1].number > self._archived
 
     async def _store(self, timeout: float = STORE_TIMEOUT) -> None:
         """Send the unacknowledged batches to the archive. Those that fail are resent later."""
-        if not self._has_news():
+        if not self._has_unarchived_batches():
             return
         last = self._sent = self._batches[-1].number
         body = encode_in_order(self._batches_after(self._archived))
@@ -305,7 +307,7 @@ class History(Handle):
         if query.period not in PERIODS:
             raise RejectedError(f"period must be one of {PERIODS}, got {query.period}")
         archive = None
-        if self._archive is not None and query.archivist == self._kernel.node_id:
+        if self._archive is not None and query.archive_reader == self._kernel.node_id:
             timeout = (call.deadline - self._clock.now()) / 2
             archive = await self._archive.read(query.period, is_live=query.is_live, timeout=timeout)
         self._sample()
