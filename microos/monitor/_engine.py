@@ -50,7 +50,7 @@ MAX_AGE = 1.0
 STALE_AGE = 5.0
 """Seconds for which it is still returned while the next evaluation is running."""
 
-MEMORY = 300.0
+FINDING_TTL = 300.0
 """Seconds without an evaluation after which a finding is no longer assumed to be the same one."""
 
 TREND_SPACING = 10.0
@@ -143,7 +143,7 @@ class HealthEngine:
         snapshot = await take_snapshot(self._node, timeout, recent[0] if recent else None)
         if not recent or now - recent[-1].time >= TREND_SPACING:
             self._snapshots.append(snapshot)
-        if started - self._ended > MEMORY:
+        if started - self._ended > FINDING_TTL:
             self._findings = []
         self._snapshot, self._started, self._ended = snapshot, started, self._clock.now()
         self._diagnose()

@@ -18,7 +18,7 @@ CRASHES_MIN = 4
 more than it has instances. Processes that shut down, as in a deployment, don't count.
 """
 
-CRASH_PAUSE = 60.0
+CRASH_QUIET_PERIOD = 60.0
 """Seconds without a crash after which a crash loop has ended."""
 
 CALLS_MIN = 5
@@ -84,7 +84,7 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     }
     for service, times in sorted(snapshot.crashes.items()):
         is_frequent = len(times) >= CRASHES_MIN and len(times) > running.get(service, 0)
-        if is_frequent and snapshot.time - times[0] < CRASH_PAUSE:
+        if is_frequent and snapshot.time - times[0] < CRASH_QUIET_PERIOD:
             yield Finding(
                 "crash_loop",
                 "warning",
