@@ -115,7 +115,7 @@ class InventoryRecorder:
     def _unrecorded_services(self) -> tuple[ExpectedService, ...]:
         inventory, wall = self._inventory, self._clock.wall()
         expected = dict(inventory.machine.services)
-        wanted = [
+        candidates = [
             ExpectedService(name, loss.machine, inventory.to_wall(loss.at))
             for name, loss in inventory.losses.items()
             if name not in expected  # It came and went before it could be recorded.
@@ -123,18 +123,18 @@ class InventoryRecorder:
         for name in self._discovery.services():
             machine, entry = machine_of(self._discovery.instances(name)), expected.get(name)
             if entry is None:
-                wanted.append(ExpectedService(name, machine, wall))
+                candidates.append(ExpectedService(name, machine, wall))
             elif entry.down_since or entry.machine not in ("", machine):
                 # A service that several machines have run no longer counts toward any quota.
                 machine = machine if machine == entry.machine else ""
-                wanted.append(ExpectedService(name, machine, entry.first_seen))
-        rejected = [each for each in wanted if not admit_service(expected, each)]
+                candidates.append(ExpectedService(name, machine, entry.first_seen))
+        rejected = [each for each in candidates if not admit_service(expected, each)]
         for each in rejected:
             inventory.losses.pop(each.name, None)
         if rejected and not self._is_full:
             self._kernel.telemetry.emit("monitor", InventoryFull(rejected[0].name))
         self._is_full = bool(rejected)
-        return tuple(each for each in wanted if expected.get(each.name) is each)
+        return tuple(each for each in candidates if expected.get(each.name) is each)
 
     def _unrecorded_voters(self) -> tuple[ExpectedVoter, ...]:
         voters, expected = self._kernel.log.configuration.voters, self._inventory.machine.voters

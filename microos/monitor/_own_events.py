@@ -33,7 +33,7 @@ REPORT = "microos.events.report"
 START_DELAY = 1.0
 """Seconds to delay publishing after the node joins, so that it doesn't compete with startup."""
 
-SCRIPT_LIFETIME = 3.0
+SCRIPT_DURATION_MAX = 3.0
 """A client that serves nothing and exits within this many seconds is a script, and is ignored."""
 
 BATCH_SIZE = 50
@@ -82,7 +82,7 @@ class OwnEventObserver:
         self.ready = trio.Event()
         kernel.members.on_change(self._services_changed)
         kernel.telemetry.subscribe(NodeReady, self._joined)
-        kernel.telemetry.subscribe(CircuitStateChanged, self._breaker_moved)
+        kernel.telemetry.subscribe(CircuitStateChanged, self._circuit_changed)
 
     def _joined(self, _: NodeReady) -> None:
         self.ready.set()
@@ -106,7 +106,7 @@ class OwnEventObserver:
             if new != old:
                 self._add(OwnEvent("service.health", next(self._numbers), service, new, old))
 
-    def _breaker_moved(self, event: CircuitStateChanged) -> None:
+    def _circuit_changed(self, event: CircuitStateChanged) -> None:
         if (event.before, event.after) == ("closed", "open"):
             number = next(self._numbers)
             self._add(OwnEvent("breaker.opened", number, event.endpoint, callee=event.node))
@@ -120,7 +120,7 @@ class ClientEventSender:
         self._clock = kernel.runtime.clock
         self._queue: deque[tuple[float, OwnEvent]] = deque(maxlen=QUEUE_MAX)
         self._changed = trio.Event()
-        self._is_listed = trio.Event()
+        self._is_enabled = trio.Event()
         """Set once the client has turned out not to be a short-lived script."""
         self._observer = OwnEventObserver(kernel, self._add)
         kernel.tasks.on_start(self._run)
@@ -132,19 +132,19 @@ class ClientEventSender:
         self._queue.append((self._clock.now(), event))
         self._changed.set()
         if event.topic != "member.joined":
-            self._list()
+            self._enable()
 
-    def _list(self) -> None:
-        if not self._is_listed.is_set() and self._kernel.members.health.phase != "draining":
-            self._is_listed.set()
+    def _enable(self) -> None:
+        if not self._is_enabled.is_set() and self._kernel.members.health.phase != "draining":
+            self._is_enabled.set()
 
     async def _run(self) -> None:
         await self._observer.ready.wait()
         ready_at = self._clock.now()
-        with self._clock.timeout_at(ready_at + SCRIPT_LIFETIME):
-            await self._is_listed.wait()
-        self._list()
-        await self._is_listed.wait()
+        with self._clock.timeout_at(ready_at + SCRIPT_DURATION_MAX):
+            await self._is_enabled.wait()
+        self._enable()
+        await self._is_enabled.wait()
         self._kernel.members.health.set_has_events()
         await self._clock.sleep_until(ready_at + START_DELAY)
         while True:
@@ -157,7 +157,7 @@ class ClientEventSender:
                 await self._changed.wait()
 
     async def _flush(self, deadline: float) -> None:
-        if self._is_listed.is_set() and self._kernel.log.has_leader:
+        if self._is_enabled.is_set() and self._kernel.log.has_leader:
             with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT), suppress(MicroosError):
                 await self._send()
 
