@@ -57,7 +57,7 @@ async def apply_edits(
         if base_version is None:
             submitted = json_text(edited)
             for earlier in reversed(versions.values()):
-                if isinstance(earlier, dict) and _shown(earlier) == submitted:
+                if isinstance(earlier, dict) and _displayed_json(earlier) == submitted:
                     if not may_contain_secrets(data := encode_in_order(earlier)):
                         return data
                     break
@@ -71,10 +71,10 @@ async def apply_edits(
 
 def _merge(stored: Any, edited: Any) -> Any:
     """Return the stored representation of `edited`, reusing what it shares with `stored`."""
-    if _shown(stored) == json_text(edited):
+    if _displayed_json(stored) == json_text(edited):
         return stored
     if is_encrypted(stored):
-        return _plain(edited)  # The write is rejected unless this removes the secret.
+        return _stored_form(edited)  # The write is rejected unless this removes the secret.
     if is_tag(stored):
         ((name, content),) = stored.items()
         if name == PREFIX + "dict" and isinstance(edited, dict):
@@ -91,7 +91,7 @@ def _merge(stored: Any, edited: Any) -> Any:
     elif isinstance(stored, bytes) and isinstance(edited, str):
         with suppress(ValueError):
             return b64decode(edited, validate=True)
-    return _plain(edited)
+    return _stored_form(edited)
 
 
 def _merge_fields(stored: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
@@ -116,20 +116,20 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
     def new_key(shown: str) -> Any:
         if type(example) in (int, float):
             with suppress(ValueError):
-                return _plain(type(example)(shown))
+                return _stored_form(type(example)(shown))
         return _merge(example, shown)
 
     return [
         [pairs[key][0], _merge(pairs[key][1], item)]
         if key in pairs
-        else [new_key(key), _plain(item)]
+        else [new_key(key), _stored_form(item)]
         for key, item in edited.items()
     ]
 
 
 def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
     """Merge a list whose items may have been moved, added, removed and edited. Cost: O(n)."""
-    old, new = list(map(_shown, stored)), list(map(json_text, edited))
+    old, new = list(map(_displayed_json, stored)), list(map(json_text, edited))
     origins = {i: i for i, (was, now) in enumerate(zip(old, new, strict=False)) if was == now}
     moved: dict[str, deque[int]] = {}
     for i, shown in enumerate(old):
@@ -153,7 +153,7 @@ def _merge_items(stored: list[Any], edited: list[Any]) -> list[Any]:
     unmatched = [i for i in range(len(edited)) if i not in origins]
     origins.update(zip(unmatched, leftover, strict=False))
     return [
-        _plain(item)
+        _stored_form(item)
         if i not in origins
         else stored[origins[i]]
         if old[origins[i]] == new[i]
@@ -172,14 +172,14 @@ def _if_valid(tagged: Any, edited: Any) -> Any:
     try:
         resolve_tags(tagged)
     except (ValueError, TypeError, ArithmeticError):
-        return _plain(edited)
+        return _stored_form(edited)
     return tagged
 
 
-def _plain(edited: Any) -> Any:
+def _stored_form(edited: Any) -> Any:
     return msgspec.msgpack.decode(UNTYPED.encode(edited, "the config value", "document"))
 
 
-def _shown(stored: Any) -> str:
+def _displayed_json(stored: Any) -> str:
     # Compare the JSON encodings, because `==` ignores key order and treats 1 and True as equal.
     return json_text(to_jsonable(resolve_tags(map_secrets(stored, (), lambda *_: MASK))))
