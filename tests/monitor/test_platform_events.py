@@ -11,7 +11,7 @@ import microos
 from microos._base.codec import encode
 from microos._cluster.calls.broadcast import ask_member
 from microos.errors import MicroosError, UnavailableError
-from microos.monitor._own_events import REPORT, SCRIPT_LIFETIME, OwnEvent
+from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
@@ -63,7 +63,7 @@ def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
         for number in (STOPPED, KILLED, LEAF, SCRIPT):
             await start(cluster, number)
         await cluster.stop(SCRIPT)
-        await cluster.sleep(SCRIPT_LIFETIME + 1.0)
+        await cluster.sleep(SCRIPT_DURATION_MAX + 1.0)
         forged = [OwnEvent("service.appeared", 99, "orders")] * is_untrusted
         await ask_member(cluster[LEAF]._kernel, REPORT, encode(forged), 1.0)
         is_sick.append(True)
