@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from microos._admin.json_edits import _merge, _plain, _shown
+from microos._admin.json_edits import _displayed_json, _merge, _stored_form
 from microos.config._secrets import FIELD
 from microos.errors import RejectedError
 
@@ -33,16 +33,16 @@ EXOTIC = {
 
 
 def edited(stored: Any, old: str, new: str) -> bytes:
-    shown = _shown(stored)
+    shown = _displayed_json(stored)
     assert shown.count(old) == 1, shown
     return msgspec.msgpack.encode(_merge(stored, msgspec.json.decode(shown.replace(old, new))))
 
 
 def test_unedited_fields_and_secrets_are_stored_byte_for_byte() -> None:
-    stored = _plain({"n": 1, **EXOTIC}) | {"password": {FIELD: b"ciphertext"}}
+    stored = _stored_form({"n": 1, **EXOTIC}) | {"password": {FIELD: b"ciphertext"}}
 
     assert edited(stored, '"n":1', '"n":2') == msgspec.msgpack.encode(stored | {"n": 2})
-    assert "ciphertext" not in _shown(stored) and FIELD not in _shown(stored)
+    assert "ciphertext" not in _displayed_json(stored) and FIELD not in _displayed_json(stored)
 
 
 @pytest.mark.parametrize(
@@ -68,9 +68,9 @@ def test_unedited_fields_and_secrets_are_stored_byte_for_byte() -> None:
     ],
 )
 def test_an_edit_keeps_the_types_around_it(before: Any, old: str, new: str, after: Any) -> None:
-    assert edited(_plain(before), old, new) == msgspec.msgpack.encode(_plain(after))
+    assert edited(_stored_form(before), old, new) == msgspec.msgpack.encode(_stored_form(after))
 
 
 def test_a_map_with_indistinguishable_keys_cannot_be_edited() -> None:
     with pytest.raises(RejectedError, match="look alike"):
-        edited(_plain({1: "a", "1": "b", 2: "c"}), "c", "d")
+        edited(_stored_form({1: "a", "1": "b", 2: "c"}), "c", "d")
