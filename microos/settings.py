@@ -678,7 +678,7 @@ class TraceSettings(Section, frozen=True, kw_only=True):
 
 
 class MonitorSettings(Section, frozen=True, kw_only=True):
-    """The thresholds of the health checks. The node that you ask applies its own values.
+    """The thresholds for health findings. The node that you ask applies its own values.
 
     Example:
         >>> microos.Settings.lan(monitor={"error_rate": 0.05}).monitor.error_rate
@@ -815,7 +815,7 @@ class Settings(Section, frozen=True, kw_only=True):
     kv: KvSettings = KvSettings()
     """The key-value store."""
     monitor: MonitorSettings = MonitorSettings()
-    """The thresholds of the health checks."""
+    """The thresholds for health findings."""
     trace: TraceSettings = TraceSettings()
     """Distributed tracing."""
 

@@ -222,7 +222,7 @@ def _combine_instances(
             instance = replace(instance, node=member.name)
         if instance.metrics or instance.node:
             found.append(instance)
-    # A dead node whose slot has a new tenant was replaced, and one that said goodbye is stopping.
+    # A dead node whose slot has a new tenant was replaced, and one with a final report is stopping.
     former = {each.node_id: each for tenants in directory.values() for each in tenants}
     for member in silent.values():
         tenant = former.get(member.node_id)

@@ -1,4 +1,4 @@
-"""Keeps counters and histograms running while the processes behind them come and go.
+"""Keeps counters and histograms monotonic while the processes behind them come and go.
 
     directory   orders/0: [exited, exited, worker 7]   orders/1: [killed, worker 8]
     orders/0    the sum of the exited workers + the latest report of worker 7
@@ -10,7 +10,8 @@ often they are replaced. Both kinds of record live in the ring and change by com
 
 Invariants:
 - The directory gives a process exactly one slot, whichever nodes record its reports.
-- A value is stored before a scrape shows it, so a slot doesn't fall back when its tenant is killed.
+- While the ring is available, a value is stored before a scrape shows it, so a slot's counters
+  don't decrease when its tenant is killed.
 - A tenant that vanished without a final report keeps its own entry, because it may only be
   partitioned. If it returns, it updates that entry and nothing is counted twice.
 """

@@ -232,7 +232,7 @@ class Metrics(Handle):
 
     async def _store_final_counts(self) -> None:
         kernel = self._kernel
-        # An idle node that never reported holds no slot, and the last node has no one to tell.
+        # An idle node that never reported holds no slot, and the last node has no ring left.
         if not (kernel.members.staying() and ("_reporter" in vars(self) or self._activity())):
             return
         deadline = self._clock.now() + FINAL_TIMEOUT

@@ -47,7 +47,7 @@ class SeriesSet(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> str:
-        """Keeps metrics apart that have the same name but different types."""
+        """Distinguishes metrics that have the same name but different types."""
         return f"{self.name} {self.kind}"
 
 
@@ -68,7 +68,7 @@ class MetricRequest(msgspec.Struct, frozen=True, array_like=True):
         return self.purpose in ("scrape", "prometheus")
 
     def select(self, metrics: MetricSets) -> MetricSets:
-        """Return the requested ones of `metrics`."""
+        """Return the metrics that this request selects."""
         if self.purpose == "query":
             return {key: each for key, each in metrics.items() if each.name == self.name}
         if self.purpose == "application":
@@ -113,7 +113,7 @@ class ClusterReport(msgspec.Struct, frozen=True, array_like=True):
     instances: list[InstanceMetrics]
     missing: tuple[str, ...]
     has_ledger: bool
-    """Whether the counts of exited processes could be read and are up to date."""
+    """Whether the counts of exited processes could be read."""
     cluster: MetricSets = {}
     """The metrics that describe the cluster rather than a process."""
 

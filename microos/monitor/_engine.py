@@ -3,7 +3,7 @@
     request ─▶ snapshot (`_snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
                latest network probe ──────┘
 
-Each rule is a pure function of the snapshot. Nothing runs until somebody asks, and requests that
+Each rule is a pure function of the snapshot. Rules run only on demand, and requests that
 arrive close together share one evaluation. Probing the network costs every node a dozen TLS
 handshakes, so a poll uses the previous results and refreshes them in the background.
 """

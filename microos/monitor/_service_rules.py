@@ -25,10 +25,10 @@ CALLS_MIN = 5
 """The number of calls that an error rate or a sibling's latency should be based on."""
 
 ERRORS_CRITICAL = 5
-"""An error rate that rests on fewer failures than this is only a warning."""
+"""An error rate based on fewer failures than this is only a warning."""
 
 SLOW_CALLS_MIN = 3
-"""The number of calls needed to call an instance slow. Callers soon avoid it, so it gets few."""
+"""The minimum sample for reporting an instance as slow. It is small because callers avoid one."""
 
 SLOW_MARGIN = 0.05
 """Seconds by which an instance must be slower than its siblings, since smaller gaps are noise."""

@@ -52,7 +52,7 @@ DATA_LOSS_WINDOW = 24 * 3600.0
 """How far back to look for losses of in-memory data, in seconds."""
 
 DEADLINE_MARGIN = 0.05
-"""Seconds by which a snapshot outwaits its queries, so that they can return partial results."""
+"""Seconds added to the timeout of a snapshot's queries, so that they can return partial results."""
 
 STARTUP_GRACE = 10.0
 """Seconds for which a new client may be unready or unresponsive without being reported."""

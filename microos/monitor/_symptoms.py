@@ -1,4 +1,4 @@
-"""What a node knows about its own troubles, which it reports to the health engine on request.
+"""The problems that a node observes locally, and reports to the health engine on request.
 
 A node loads this module when it is first asked. Ages are sent instead of times, so that a report
 doesn't depend on the node's wall clock.
@@ -47,7 +47,7 @@ _Age = Annotated[float, msgspec.Meta(ge=0.0, le=1e9)]
 
 
 class Symptoms(msgspec.Struct, frozen=True):
-    """The signs of trouble that one node sees."""
+    """The problems that one node observes."""
 
     circuits: Annotated[tuple[tuple[str, str, _Age], ...], _Bounded] = ()
     """The endpoint, the instance's node ID and the age of each open circuit."""
