@@ -198,7 +198,8 @@ class Deployment(Processes):
             self.entry.ask("event.retry_one", group="mailer", id=failure["id"])
 
     def _publish(self, topic: str, **fields: str) -> None:
-        event = {"topic": topic, "value": {"number": 0, **fields}, "key": "o-0", "id": "o-0"}
+        value = {"number": 0, **fields}
+        event: dict[str, Any] = {"topic": topic, "value": value, "key": "o-0", "id": "o-0"}
         persistently(lambda: self.entry.ask("event.publish", **event), "the event is published")
 
 

@@ -198,7 +198,7 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             alert="MicroosSlowInstance",
             headline=f"[Ss]tock is slow on {slow}",
             link="Service",
-            cause=(re.compile(f"^{slow}$"), re.compile(r"^[89]\d\d ms$")),
+            cause=(re.compile(f"^{slow}$"), "Handler p99"),
         ),
         Incident(
             shop.poison_event,
