@@ -228,12 +228,14 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             cause=(f"process {shop.holder.pid}",),
         ),
     )
+    on_call.wait_for_all_clear()
     # Once shipping is dead, its port is closed and calls to it fail. A peer also had replicas.
     consequences = {("network_path", shipping), ("error_rate", "shipping"), ("no_instance", "")}
     consequences |= {("node_down", shipping), ("under_replicated", "")}
+    if shipping in shop.entry.status()["voters"]:  # It may have taken over in a restart.
+        consequences.add(("quorum_at_risk", ""))
     related = {f"{check} {subject}".strip() for check, subject in consequences}
     related |= {"MicroosHighErrorRate shipping", f"MicroosNodeDown {shipping}"}
-    on_call.wait_for_all_clear()
     since = time.time()
 
     with on_call.during(*incidents):
