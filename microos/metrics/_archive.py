@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode_in_order
+from microos._base.codec import encode_in_order
 from microos._base.types import is_untrusted
 from microos._cluster.calls.broadcast import calling_client
 from microos._cluster.calls.incoming import IncomingCall
@@ -38,6 +38,7 @@ from microos.metrics._traffic import (
     CallerBatches,
     HistoryPoint,
     decode_archived,
+    decode_batches,
     start_of,
 )
 
@@ -61,8 +62,6 @@ COUNT_MAX = 1 << 40
 
 WRITE_TIMEOUT = 5.0
 """Seconds to wait for a write, which continues even if its callers have given up or exited."""
-
-_decode_batches: Decoder[CallerBatches] = Decoder(CallerBatches)
 
 
 class _ArchiveWrite:
@@ -109,7 +108,7 @@ class HistoryArchive:
 
     async def _handle_store(self, call: IncomingCall) -> bytes:
         """Merge a process's own batches into the archive, which needs no scope."""
-        request, write = _decode_batches(call.body), self._next
+        request, write = decode_batches(call.body), self._next
         if is_untrusted(call.caller):
             client = calling_client(self._kernel, call)
             request = request.attributed(client, self._kernel.members.may_announce)

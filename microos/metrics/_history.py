@@ -44,6 +44,7 @@ from microos.metrics._traffic import (
     HistoryPoint,
     NodeTraffic,
     TrafficHistory,
+    decode_batches,
     decode_point,
     service_of,
     start_of,
@@ -319,11 +320,13 @@ class History(Handle):
             applied=self._statistics().raft_applied_index,
             running={name: count for name, count in running.items() if not is_internal(name)},
             points=self._points.read(query),
-            latest=self._batches_after(0),
+            latest=encode_in_order(self._batches_after(0)),
             archive=archive,
         )
         return encode_in_order(report)
 
     def _attribute(self, report: NodeTraffic, client: GossipMember) -> NodeTraffic:
-        latest = report.latest.attributed(client, self._kernel.members.may_announce)
-        return msgspec.structs.replace(report, latest=latest, archive=None)
+        for _, point in report.points:
+            decode_point(point)  # A malformed point would otherwise fail everyone's charts.
+        latest = decode_batches(report.latest).attributed(client, self._kernel.members.may_announce)
+        return msgspec.structs.replace(report, latest=encode_in_order(latest), archive=None)

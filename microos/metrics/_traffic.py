@@ -18,7 +18,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
-from microos._base.codec import Decoder
+from microos._base.codec import Decoder, encode_in_order
 from microos._base.types import NodeId
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR
@@ -154,6 +154,7 @@ class ArchivedPoint(msgspec.Struct, array_like=True):
 
 
 decode_point: Decoder[HistoryPoint] = Decoder(HistoryPoint)
+decode_batches: Decoder[CallerBatches] = Decoder(CallerBatches)
 decode_archived: Decoder[ArchivedPoint] = Decoder(ArchivedPoint)
 
 
@@ -178,8 +179,8 @@ class NodeTraffic(msgspec.Struct, frozen=True):
     """The number of handlers currently running, keyed by service name."""
     points: list[tuple[int, bytes]]
     """(Unix start time, encoded data point) pairs. Recent points may cover shorter intervals."""
-    latest: CallerBatches = msgspec.field(default_factory=CallerBatches)
-    """The node's latest calls, which the archive may not contain yet."""
+    latest: bytes = encode_in_order(CallerBatches())
+    """The node's latest calls in encoded form, which the archive may not contain yet."""
     archive: dict[int, bytes] | None = None
     """The encoded calls of all processes, including those that have exited, by Unix start time.
 
@@ -284,6 +285,7 @@ class ClusterTraffic:
         self._now, self._length = reports.time, length
         self._numbers = range(first, last + 1)
         self._started = {name: reports.time - node.uptime for name, node in reports.nodes.items()}
+        self._latest = {name: decode_batches(node.latest) for name, node in reports.nodes.items()}
         self._points: dict[str, list[HistoryPoint]] = {}
         for name, node in reports.nodes.items():
             points = self._points[name] = [HistoryPoint() for _ in self._numbers]
@@ -294,7 +296,7 @@ class ClusterTraffic:
         archive = next(archives, None)
         archived = {start // length: decode_archived(p) for start, p in (archive or {}).items()}
         self._calls = [
-            list(self._calls_at(number, archived.get(number, ArchivedPoint(0)), reports))
+            list(self._calls_at(number, archived.get(number, ArchivedPoint(0))))
             for number in self._numbers
         ]
         started = min(self._started.values(), default=reports.time)
@@ -317,15 +319,13 @@ class ClusterTraffic:
             for n in self._numbers
         ]
 
-    def _calls_at(
-        self, number: int, archived: ArchivedPoint, reports: TrafficHistory
-    ) -> Iterator[_SourcedCalls]:
+    def _calls_at(self, number: int, archived: ArchivedPoint) -> Iterator[_SourcedCalls]:
         """Yield each call of one interval exactly once."""
         own = {name: points[number - self._numbers.start] for name, points in self._points.items()}
         yield from _of_kind("handler", own.items())
-        running = [(reports.nodes[name].latest.caller or name, own[name]) for name in own]
+        running = [(self._latest[name].caller or name, own[name]) for name in own]
         everyone = list(archived.callers.items())
-        for sender in (node.latest for node in reports.nodes.values()):
+        for sender in self._latest.values():
             everyone += [
                 (sender.caller, batch.point)
                 for batch in sender.batches

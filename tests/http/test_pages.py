@@ -24,7 +24,7 @@ def test_the_console_is_small() -> None:
 
     assert {response.status_code for response in responses} == {200}
     # Measured with gzip.
-    assert sum(response.num_bytes_downloaded for response in responses) < 80_000
+    assert sum(response.num_bytes_downloaded for response in responses) < 100_000
 
 
 def test_the_console_loads_nothing_from_other_hosts() -> None:

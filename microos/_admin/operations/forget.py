@@ -39,18 +39,18 @@ async def service(node: Node, name: ServiceName, *, timeout: float) -> Acknowled
 @operation(
     "forget.node",
     scope="microos:node:write",
-    http="DELETE /nodes/{name}",
-    show="node {name} is no longer listed as down",
+    http="DELETE /nodes/{member}",
+    show="node {member} is no longer listed as down",
 )
-async def member(node: Node, name: MemberName, *, timeout: float) -> Acknowledged:
+async def forget_node(node: Node, member: MemberName, *, timeout: float) -> Acknowledged:
     """Stop listing a node that won't return.
 
-    NAME is the node's name or ID. The command fails while the node is running, and until other
+    MEMBER is the node's name or ID. The command fails while the node is running, and until other
     nodes have taken over its vote and its replicas. It doesn't revoke the node, which can still
     rejoin.
 
     Example:
         microos forget node n3
     """
-    await node.monitor.forget_node(name, timeout=timeout)
+    await node.monitor.forget_node(member, timeout=timeout)
     return Acknowledged()
