@@ -68,5 +68,7 @@ def open(
         manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
         return NodeThread(manager, entered, done)
 
-    block = AsyncioBlock(start, attrgetter("_for_application"), abort=Node.abort_shutdown)
+    block = AsyncioBlock(
+        start, attrgetter("_for_application"), abort=Node.abort_shutdown, on_exit=Node._record_exit
+    )
     return cast(AbstractAsyncContextManager[Node, None], block)

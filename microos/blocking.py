@@ -77,7 +77,9 @@ def open(
     def start(entered: OnEntered, done: Callable[[], None]) -> RunningBlock:
         return NodeThread(open_node(lambda portal, threads: threads), entered, done)
 
-    return ThreadBlock(start, attrgetter("_for_application"), abort=Node.abort_shutdown)
+    return ThreadBlock(
+        start, attrgetter("_for_application"), abort=Node.abort_shutdown, on_exit=Node._record_exit
+    )
 
 
 def lazy(

@@ -387,7 +387,7 @@ EVENT_ERRORS_PER_PARTITION = 16
 DEAD_LETTERS_LISTED = 2048
 """The number of recent dead letters per group that can be listed, retried and skipped one by one.
 
-Older ones are still counted, and can be retried together with the rest of their topic.
+Older ones are still counted, and can be retried or discarded together with the rest of their topic.
 """
 
 EVENT_AUDIT_RECORDS = 1000

@@ -30,7 +30,7 @@ SECTIONS = {
     "event": {
         "Event": "publish tail search chain",
         "Consumer group": "groups delete-group",
-        "Failure": "failing dead-letters retry-one retry skip",
+        "Failure": "failing dead-letters retry-one retry skip discard",
         "Storage": "retention",
     },
     "forget": {"Write": "service node"},

@@ -300,6 +300,7 @@ class Node(Handle):
             self.router,
             host.checks(services),
             lambda: self._health,
+            lambda: self.kv,
         )
         host.serve(self._services)
         self._subscribers = {
@@ -702,6 +703,9 @@ class Node(Handle):
         await self._kernel.shutdown.leave()
         if self._kernel.shutdown.error is not None:
             raise self._kernel.shutdown.error
+
+    def _record_exit(self, error: BaseException | None) -> None:
+        self._kernel.members.health.record_exit(error)
 
     @any_thread
     def abort_shutdown(self) -> None:

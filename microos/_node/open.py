@@ -513,6 +513,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
                 node._announce()
                 has_started = True
                 yield node
+            except Exception as failure:
+                node._record_exit(failure)
+                raise
             finally:
                 block_ended.set()
                 if stop and has_started:

@@ -251,6 +251,8 @@ class HeldBlock:
         convert: Converts the result of `__aenter__` for use by the application.
         abort: Called with the result of `__aenter__` if the application is interrupted while
             waiting for the context manager to exit.
+        on_exit: Called with the result of `__aenter__` and the block's exception, if any, before
+            the context manager exits. The context manager itself never sees that exception.
     """
 
     def __init__(
@@ -258,8 +260,10 @@ class HeldBlock:
         start: StartBlock,
         convert: Callable[[Any], Any],
         abort: Callable[[Any], None] | None = None,
+        on_exit: Callable[[Any, BaseException | None], None] | None = None,
     ) -> None:
         self._start = start
+        self._on_exit = on_exit
         self._convert = convert
         self._abort = abort
         self._process = forks.process
@@ -267,9 +271,11 @@ class HeldBlock:
         self._held: RunningBlock
         self._end: Callable[[], None]
 
-    def _begin_exit(self) -> None:
+    def _begin_exit(self, error: BaseException | None = None) -> None:
         """Start exiting the node's context manager, without waiting for it to finish."""
         if self._process == forks.process:
+            if self._on_exit is not None:
+                self._on_exit(self._value, error)
             self._end()
 
 

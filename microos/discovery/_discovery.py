@@ -116,7 +116,9 @@ class InstanceChange(msgspec.Struct, frozen=True):
     initial: bool = False
     """Whether the instance already existed when the subscription started."""
     crashed: bool = False
-    """Whether the instance was removed because its process died. Only `history` reports this."""
+    """Whether the instance was removed because its process died, or because an exception escaped
+    from its `open` block. Only `history` reports this.
+    """
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -199,10 +201,12 @@ def _has_crashed(
     earlier: Mapping[NodeId, tuple[GossipMember, object]],
     members: Sequence[GossipMember],
 ) -> bool:
-    """Return whether an instance's process died or was replaced without shutting down first."""
+    """Return whether an instance's process died, was replaced, or exited with an exception."""
     assert removal.before is not None
     was, _ = earlier[NodeId(removal.before.node)]
     now = next((member for member in members if member.node_id == was.node_id), None)
+    if any(health_of(each).has_failed for each in (was, now or was)):
+        return True
     if now is None or now.state is MemberState.LEFT or health_of(was).phase == "draining":
         return False
     return now.state is MemberState.DEAD or now.boot != was.boot

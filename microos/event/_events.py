@@ -382,6 +382,24 @@ class Events(Handle):
         action: FailingAction = "dead-letter" if dead_letter else "skip"
         return await self._failures.resolve(group, id, action, timeout)
 
+    async def discard(self, group: str, *, timeout: float = TIMEOUT) -> int:
+        """Skip all of a consumer group's dead letters, including those too old to be listed.
+
+        Dead letters that the caller isn't authorized to read are left alone, and a retry that is in
+        progress may still redeliver its events. The request is recorded in the audit log.
+
+        Args:
+            group: The name of the group.
+            timeout: Seconds to wait for each topic's change to be committed. Defaults to 5.
+
+        Returns:
+            The number of dead letters that were discarded.
+
+        Raises:
+            RejectedError, UnauthorizedError, NoQuorumError, UncertainError: As for `retry_one`.
+        """
+        return await self._failures.discard(group, timeout)
+
     async def retry(self, topic: str, *, timeout: float = TIMEOUT) -> int:
         """Republish the dead letters of a topic.
 

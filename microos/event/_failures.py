@@ -36,10 +36,13 @@ from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
 from microos.event._group_machine import (
     DeadLetterState,
+    DiscardDeadLetters,
     EventOperator,
     FailedAttempt,
     FailingAction,
+    GroupCommandApplied,
     GroupMachine,
+    OperatorCommand,
     ResolveDeadLetters,
     ResolveFailing,
     UnackedEvent,
@@ -90,6 +93,11 @@ class _ResolveRequest(msgspec.Struct, frozen=True, array_like=True):
 
 class _RetryRequest(msgspec.Struct, frozen=True, array_like=True):
     topic: str
+    timeout: _Timeout
+
+
+class _DiscardRequest(msgspec.Struct, frozen=True, array_like=True):
+    group: str
     timeout: _Timeout
 
 
@@ -188,6 +196,17 @@ class EventFailures:
             self._retry_topic,
             wait=READ_WAIT,
             authorize=self._authorize_retry,
+            keeps_actor=True,
+            final=RejectedError,
+        )
+        self._discards = MemberQuery(
+            kernel,
+            "microos.event.discard",
+            Decoder[_DiscardRequest](_DiscardRequest),
+            Decoder[int](int),
+            self._discard,
+            wait=READ_WAIT,
+            authorize=self._authorize_discard,
             keeps_actor=True,
             final=RejectedError,
         )
@@ -355,12 +374,12 @@ class EventFailures:
         require_read(self._access, [found.stored_topic] if found.topic else patterns)
         if not found.is_dead:
             command = ResolveFailing(group, position, request.action, by)
-            return bool(await self._execute(command, timeout))
+            return bool((await self._execute(command, timeout)).accepted)
         if request.action == "dead-letter":
             return False
         if request.action == "skip":
             skip = ResolveDeadLetters(group, found.topic, (position,), "skipped", by)
-            if await self._execute(skip, timeout):
+            if (await self._execute(skip, timeout)).accepted:
                 return True
             if any(each.position == position for each in self._candidates(group, 0, is_dead=True)):
                 raise ConflictError(
@@ -375,6 +394,30 @@ class EventFailures:
                 "only be skipped"
             )
         return bool(await self._republish(group, found.topic, [found.stored], set(), by, timeout))
+
+    async def discard(self, group: str, timeout: float) -> int:
+        """See `Events.discard`."""
+        require_str("group", group)
+        require_seconds("timeout", timeout)
+        request = _DiscardRequest(group, min(timeout, READ_WAIT))
+        self._authorize_discard(request)
+        await self._kernel.log.barrier(timeout=timeout)
+        if self._kernel.local.is_untrusted:
+            return await self._discards.query(request, self._clock.now() + timeout + READ_WAIT)
+        return await self._discard(request)
+
+    def _authorize_discard(self, _: _DiscardRequest) -> None:
+        self._access.require_scope("event.discard", "microos:event:write")
+
+    async def _discard(self, request: _DiscardRequest) -> int:
+        first = await self.first_position()
+        self._require_group(request.group)
+        failures, by, count = self._machine.failures[request.group], self._operator(), 0
+        for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
+            if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
+                command = DiscardDeadLetters(request.group, topic, first, by)
+                count += (await self._execute(command, request.timeout)).discarded
+        return count
 
     async def retry_topic(self, topic: str, timeout: float) -> int:
         """See `Events.retry`."""
@@ -431,8 +474,10 @@ class EventFailures:
         is_tracked = group in self._machine.groups
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
+            if not (is_tracked and positions):
+                return positions
             command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
-            return await self._execute(command, timeout) if is_tracked and positions else positions
+            return (await self._execute(command, timeout)).accepted
 
         claimed = await mark("retrying", [each.position for each in letters])
         redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
@@ -448,11 +493,9 @@ class EventFailures:
     def _operator(self) -> EventOperator:
         return EventOperator(self._clock.wall(), self._access.actor(), self._name)
 
-    async def _execute(
-        self, command: ResolveFailing | ResolveDeadLetters, timeout: float
-    ) -> tuple[int, ...]:
+    async def _execute(self, command: OperatorCommand, timeout: float) -> GroupCommandApplied:
         with on_behalf_of(None):
-            return (await self._kernel.log.execute(GroupMachine, command, timeout=timeout)).accepted
+            return await self._kernel.log.execute(GroupMachine, command, timeout=timeout)
 
 
 def _is_stuck(event: UnackedEvent, error: FailedAttempt | None) -> bool:

@@ -197,6 +197,16 @@ class ResolveDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=6):
     by: EventOperator
 
 
+class DiscardDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Skip a group's dead letters of one topic, including those that can no longer be listed."""
+
+    group: _Name
+    topic: _Text
+    first: _Position
+    """The position below which dead letters have expired, and so aren't counted."""
+    by: EventOperator
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -204,9 +214,13 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether the command created its group."""
     accepted: tuple[int, ...] = ()
     """The positions for which a `ResolveFailing` or `ResolveDeadLetters` took effect."""
+    discarded: int = 0
+    """The number of dead letters that a `DiscardDeadLetters` skipped."""
 
 
-Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup | ResolveFailing | ResolveDeadLetters
+OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
+
+Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup | OperatorCommand
 
 ConsumerId = tuple[SessionId, int]
 """A session and the consumer's number within it."""
@@ -334,6 +348,13 @@ class GroupFailures:
                 del self.unlisted[topic]
         return True
 
+    def discard(self, topic: str) -> None:
+        """Skip all of a topic's dead letters, except for listed ones that are being retried."""
+        self.unlisted.pop(topic, None)
+        for position, letter in self.letters.items():
+            if letter == (topic, "unresolved"):
+                self.letters[position] = topic, "skipped"
+
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
     """The replicated state of one consumer group."""
@@ -429,6 +450,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
             case ResolveDeadLetters() if command.group in self.groups:
                 return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
+            case DiscardDeadLetters() if command.group in self.groups:
+                return GroupCommandApplied(discarded=self._discard(command, stamp))
         return GroupCommandApplied()
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
@@ -568,9 +591,17 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             self._audit(body, action, f"event {accepted[0]:x}{others} of {body.topic}", stamp)
         return accepted
 
+    def _discard(self, body: DiscardDeadLetters, stamp: CommandStamp) -> int:
+        failures = self.failures[body.group]
+        before = failures.count(body.first)
+        failures.discard(body.topic)
+        if count := before - failures.count(body.first):
+            self._audit(body, "discard dead letters", f"{count} of {body.topic}", stamp)
+        return count
+
     def _audit(
         self,
-        body: ResolveFailing | ResolveDeadLetters,
+        body: OperatorCommand,
         action: str,
         details: str,
         stamp: CommandStamp,
@@ -667,7 +698,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     def failing(self, name: str) -> dict[int, tuple[UnackedEvent, FailedAttempt | None]]:
         """Return a group's failing events by position, with their errors if these are recorded.
 
-        Events that an operator has skipped are omitted, even if no consumer has acted on that yet.
+        Events that an operator has skipped are omitted, even if no consumer has acted on that yet,
+        unless their dead letter was rejected.
         """
         group, failures, found = self.groups[name], self.failures[name], {}
         for number, partition in enumerate(group.partitions):
@@ -676,7 +708,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 wanted = failures.interventions.get(event.position)
                 # An attempt that is still running doesn't count as a failure.
                 has_failed = error is not None or event.attempts > event.is_running
-                if has_failed and (wanted is None or wanted.action == "retry"):
+                action = "retry" if wanted is None else wanted.action
+                is_rejected = action == "dead-letter" and error is not None and error.is_final
+                if has_failed and (action == "retry" or is_rejected):
                     found[event.position] = event, error
         return found
 
@@ -697,7 +731,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 require_read(access, group.patterns)
             case DeleteGroup():
                 self.authorize_deletion(command.group, access)
-            case ResolveFailing() | ResolveDeadLetters():
+            case ResolveFailing() | ResolveDeadLetters() | DiscardDeadLetters():
                 super().authorize(command, access)  # A member must check the event's topic.
 
     def authorize_deletion(self, name: str, access: Authorizer) -> None:

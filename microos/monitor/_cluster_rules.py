@@ -157,16 +157,16 @@ def _check_replication(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    if snapshot.memory > MEMORY_THRESHOLD:
-        yield Finding(
-            "store_memory",
-            "warning",
-            "node",
-            snapshot.own.name,
-            f"the KV store is nearly full: {snapshot.own.name} is at {snapshot.memory:.0%} of its "
-            "memory limit",
-            "delete keys, raise `kv.memory` on all nodes, or start more nodes",
-        )
+    for node in snapshot.nodes:
+        if (used := node.symptoms.store_memory) > MEMORY_THRESHOLD:
+            yield Finding(
+                "store_memory",
+                "warning",
+                "node",
+                node.name,
+                f"the KV store is nearly full: {node.name} is at {used:.0%} of its memory limit",
+                "delete keys, raise `kv.memory` on all nodes, or start more nodes",
+            )
 
 
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:

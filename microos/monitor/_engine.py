@@ -53,6 +53,9 @@ STALE_AGE = 5.0
 FINDING_TTL = 300.0
 """Seconds without an evaluation after which a finding is no longer assumed to be the same one."""
 
+DATED_CHECKS = ("service_down", "node_down")
+"""The checks whose rules know when an outage began, even if it recurred between evaluations."""
+
 TREND_SPACING = 10.0
 """Seconds between the snapshots that are kept to show trends."""
 
@@ -165,7 +168,11 @@ class HealthEngine:
         if self._clock.now() - probe.started < 2 * PROBE_INTERVAL:
             reports = current_reports(probe.reports, self._kernel.members.all())
             snapshot = replace(snapshot, reachability=reports, probed=probe.asked)
-        known = {(each.check, each.subject): each.since for each in self._findings}
+        known = {
+            (each.check, each.subject): each.since
+            for each in self._findings
+            if each.check not in DATED_CHECKS
+        }
         self._findings = [
             replace(
                 each,

@@ -38,7 +38,7 @@ def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 group.name,
                 f"consumer group {group.name} has {pluralize(group.dead_letters, 'dead letter')}",
                 f"run `microos event dead-letters {group.name}` to see the payloads and errors, "
-                "then retry or skip the events",
+                f"then retry or skip the events; `microos event discard {group.name}` skips all",
             )
 
 
@@ -58,7 +58,7 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         # Events that are being retried have a finding of their own, and would be the oldest.
         elif group.stuck:
             continue
-        elif group.lag > group.failing and group.oldest and _is_falling_behind(group, snapshot):
+        elif group.oldest and _is_falling_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",
                 "warning",
@@ -79,8 +79,10 @@ def _is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
     if age < snapshot.thresholds.consumer_delay:
         return False
     time, groups = snapshot.earlier_groups
-    before = next((each for each in groups if each.name == group.name and each.lag), None)
-    if before is None:
+    before = next((each for each in groups if each.name == group.name), None)
+    if before is None and time:
+        return False  # A new group starts with the retained events, and has no trend yet.
+    if before is None or not before.lag:
         return True
     if group.lag < LAG_MAX:
         progress = 1 - (group.lag + 1) / before.lag  # A single handled event isn't a trend.

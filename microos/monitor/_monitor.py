@@ -37,6 +37,7 @@ from microos.monitor._usage import ClusterUsage, ResourceUsage, UsageAndSymptoms
 from microos.router._router import Router
 
 if TYPE_CHECKING:
+    from microos.kv._kv import Kv
     from microos.monitor._reachability import ReachabilityProber, ReachabilityReport
 
 CHECKS = "microos.checks"
@@ -217,9 +218,11 @@ class Monitor(Handle):
         router: Router,
         checks: Sequence[BoundCheck],
         engine: Callable[[], FindingSource],
+        kv: Callable[[], Kv],
     ) -> None:
         self._kernel = kernel
         self._engine = engine
+        self._kv = kv
         self._name = name
         self._discovery = discovery
         self._router = router
@@ -561,7 +564,7 @@ class Monitor(Handle):
     async def _handle_symptoms(self, call: IncomingCall) -> bytes:
         from microos.monitor._symptoms import collect_symptoms
 
-        symptoms = collect_symptoms(self._kernel, self._router)
+        symptoms = collect_symptoms(self._kernel, self._router, self._kv)
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
         usage = await self._resource_usage(reads_disk=not is_slow)

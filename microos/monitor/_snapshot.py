@@ -111,8 +111,6 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The error for each part of the snapshot that couldn't be read, keyed by its description."""
     has_tokens: bool = False
     """Whether the cluster requires a join token to admit new machines."""
-    memory: float = 0.0
-    """The fraction of its memory limit that the local KV store uses."""
     crashes: dict[str, list[float]] = {}
     """When each service's instances died within `RECENT_WINDOW`, newest first."""
     calls: RecentCalls = RecentCalls()
@@ -220,7 +218,6 @@ async def take_snapshot(
     try:
         ring, store = node.kv._ring(), node.kv.statistics()
         fields["under_replicated"], fields["is_paused"] = store.under_replicated, bool(ring.paused)
-        fields["memory"] = store.bytes_kept / store.bytes_max
         owners = {owner.node_id for owner in ring.holdings if owner not in ring.decommissioned}
     except MicroosError as error:
         unknown["the KV store"] = str(error)

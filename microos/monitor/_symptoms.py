@@ -5,20 +5,23 @@ doesn't depend on the node's wall clock.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
 from microos._cluster.kernel import Kernel
-from microos.errors import RemoteProtocolError
+from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
 from microos.router._router import Router
+
+if TYPE_CHECKING:
+    from microos.kv._kv import Kv
 
 ITEMS_MAX = 64
 """The maximum number of symptoms of each kind in a report."""
@@ -57,6 +60,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The most recent log line for each of `REPORTED_EVENTS`."""
     is_missing_services: bool = False
     """Whether calls have recently found no instance, which is a reason to probe the network."""
+    store_memory: Annotated[float, msgspec.Meta(ge=0.0, le=1e9)] = 0.0
+    """The fraction of its memory limit that the KV store uses."""
     sync_latency: float = 0.0
     """The median seconds that recent writes to the Raft log took."""
     sync_pending: float = 0.0
@@ -66,15 +71,21 @@ class Symptoms(msgspec.Struct, frozen=True):
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
-def collect_symptoms(kernel: Kernel, router: Router) -> Symptoms:
+def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock, group = kernel.runtime.clock, kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
+    store_memory = 0.0
+    if kernel.settings.ring.participate:
+        with suppress(NoQuorumError):  # The node hasn't started yet.
+            store = kv().statistics()
+            store_memory = store.bytes_kept / store.bytes_max
     return Symptoms(
         tuple(router._open_circuits()[:ITEMS_MAX]),
         _rejected(kernel)[:ITEMS_MAX],
         reported_lines(lines, clock.wall()),
         bool(router._missing_services(clock.now() - MISSING_WINDOW)),
+        store_memory,
         *(() if group is None else group.disk_latency),
     )
 

@@ -421,7 +421,11 @@ class Sync(Handle):
     def _usage(self) -> list[LockUsage]:
         """Return the age of every lease that this node knows, without authorizing the caller."""
         clock, offset = self._kernel.runtime.clock, self._log_time_offset
-        log_time = None if offset is None else (clock.now() + offset) * 1e6
+        log_time, group = None, self._kernel.log.group
+        if offset is not None and group is not None:
+            # The last grant may have been applied late, for example after a partition.
+            self._log_time_offset = max(offset, group.machines.time / 1e6 - clock.now())
+            log_time = (clock.now() + self._log_time_offset) * 1e6
         return self._machine.usage(log_time, clock.wall())
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:

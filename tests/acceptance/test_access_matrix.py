@@ -268,12 +268,14 @@ RESOURCES = [
         [
             lambda node: node.event.retry_one("failing", "1"),
             lambda node: node.event.skip("dead", "1"),
+            lambda node: node.event.discard("dead"),
         ],
         {
             "event.failing": {"group": "failing"},
             "event.dead_letters": {"group": "dead"},
             "event.retry_one": {"group": "failing", "id": "1"},
             "event.skip": {"group": "dead", "id": "1"},
+            "event.discard": {"group": "dead"},
         },
     ),
     Resource(
@@ -393,6 +395,7 @@ RESOURCES = [
             lambda node: node.event.retention(seconds=1e6),
             lambda node: node.event.retry_one("readers", "1"),
             lambda node: node.event.skip("readers", "1"),
+            lambda node: node.event.discard("readers"),
         ],
         commands={"route": {"service": "other", "shares": {}}},
         is_data=False,

@@ -220,3 +220,20 @@ def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
         assert {*await reported(cluster[0])} == {"unwanted", "pool"}
 
     run_cluster(scenario, 3, settings=Settings.lan(sync={"stuck_after_uncontended": 30.0}))
+
+
+def test_a_node_that_applied_the_grant_late_knows_the_age_of_the_lock() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        late, other = (leader + 1) % 3, (leader + 2) % 3
+        cluster.partition([late], [leader, other])
+        await held(cluster, cluster[leader], "ledger")
+        await cluster.sleep(40.0)
+        await cluster[leader].config.set("anything", 1)
+        cluster.heal()
+        await cluster.wait_until(lambda: bool(cluster[late].sync.owners()), 30.0)
+        await cluster.sleep(1.0)
+        assert cluster[late].sync._usage()[0].age > 39
+
+    run_cluster(scenario, 3)

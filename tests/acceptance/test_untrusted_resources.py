@@ -285,6 +285,7 @@ def test_a_client_resolves_only_the_failures_that_it_may_read() -> None:
         assert (letter.error, letter.trace) == (failing.error, failing.trace)
         await denied(intruder.event.retry_one("shipping", letter.id))
         assert await intruder.event.skip("shipping", letter.id)
+        assert await intruder.event.discard("shipping") == 0
         await cluster.sleep(1.0)
         account = intruder._kernel.access.own
         assert account is not None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from pydantic import BaseModel
 
@@ -31,6 +33,18 @@ async def test_a_service_is_listed_while_its_node_runs(app: App) -> None:
         assert "total" in str(discovery.schema("shop", "place"))
         assert not discovery.is_stale
     await app.eventually(lambda: not discovery.instances("shop"))
+
+
+async def test_only_an_exit_through_an_exception_counts_as_a_crash(app: App) -> None:
+    discovery = (await app.open(client=False)).discovery
+
+    for error in (KeyError, None):
+        with suppress(KeyError):
+            async with app.running(Service("shop")):
+                if error is not None:
+                    raise error
+        await app.eventually(lambda: not discovery.instances("shop"))
+        assert discovery.history("shop")[0].crashed == (error is not None)
 
 
 async def test_watches_and_subscriptions_miss_no_change(app: App) -> None:

@@ -137,6 +137,7 @@ async def test_a_failing_event_can_be_set_aside_and_retried_later(app: App) -> N
     (letter,) = await node.event.dead_letters("mail")
     assert await node.event.retry_one("mail", letter.id)
     await app.eventually(lambda: 0 in handled)
+    assert await node.event.discard("mail") == 0
 
     assert letter.value["id"] == 0
     assert "the address is invalid" in letter.error

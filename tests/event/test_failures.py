@@ -129,3 +129,45 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
         assert (await gauges(cluster), await events.dead_letters("mailer")) == ([0, 0, 0], [])
 
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
+
+
+def test_discarding_includes_the_dead_letters_that_are_not_listed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "DEAD_LETTERS_LISTED", 2)
+    mailer = Mailer(1, dict.fromkeys(range(8), 1))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events, topic = cluster[0].event, cluster[0].event.topic("order.placed")
+        await topic.publish_many(range(5), keys=["a"] * 5)
+        await cluster.sleep(2.0)
+        assert [await events.discard("mailer"), await events.discard("mailer")] == [5, 0]
+        assert (await gauges(cluster), await alerts(cluster)) == ([0, 0, 0], set())
+        assert cluster[0].auth.audit()[0].action == "discard dead letters"
+
+        await topic.publish_many(range(5, 8), keys=["a"] * 3)
+        await cluster.sleep(2.0)
+        assert await events.retry("order.placed") == 3
+        await cluster.sleep(2.0)
+        assert mailer.handled == [5, 6, 7]
+
+    run_cluster(scenario, 1, services=lambda _: [mailer.service])
+
+
+def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
+    mailer = Mailer(1000, {1: 1000})
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].event
+        await events.retention(quotas={"order.placed.dlq": 1})
+        await events.topic("order.placed").publish_many([1, 2], keys=["a", "a"])
+        await cluster.sleep(2.0)
+        for dead_letter in (True, False):
+            [failing] = await events.failing("mailer")
+            assert await events.skip("mailer", failing.id, dead_letter=dead_letter)
+            await cluster.sleep(3.0)
+        assert mailer.handled == [2]
+
+    run_cluster(scenario, 1, services=lambda _: [mailer.service])

@@ -104,7 +104,9 @@ DAMAGES: dict[str, Problem] = {
         version_held_by=("c",), cluster_version=CLUSTER_VERSION - 1
     ),
     "warning: a has 900 open files, close to its limit of 1024": used("a", open_files=900),
-    "warning: the KV store is nearly full: a is at 95%": lambda seen: replace(seen, memory=0.95),
+    "warning: the KV store is nearly full: b is at 95%": changed(
+        "b", symptoms=Symptoms(store_memory=0.95)
+    ),
     "warning: shop has crashed 7 times in the last 10 minutes": lambda seen: replace(
         seen, crashes={"shop": [NOW] * 7}
     ),
@@ -409,3 +411,25 @@ def test_an_untrusted_client_cannot_accuse_other_hosts() -> None:
 
     assert read_symptoms(report, is_trusted=False) == Symptoms()
     assert read_symptoms(b"\xc1", is_trusted=True) is None
+
+
+def test_lag_is_reported_for_a_hanging_retry_but_not_for_a_new_group() -> None:
+    hung = GroupInfo("mailer", ("order.*",), ("a",), lag=1, failing=1, oldest=NOW - 25)
+    for earlier, checks in (((hung,), ["consumer_lag"]), ((), [])):
+        seen = replace(HEALTHY, groups=(hung,), earlier_groups=(NOW - 10, earlier))
+        assert [finding.check for finding in diagnose(seen)] == checks
+
+
+@pytest.mark.sim
+def test_a_recurring_outage_is_dated_anew() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for _ in range(2):
+            cluster[0].discovery.announce("billing", port=8080)
+            await cluster.sleep(1.0)
+            cluster[0].discovery.withdraw("billing")
+            await cluster.sleep(12.0)
+            found = [each for each in await cluster[0].monitor.findings() if each.kind == "service"]
+            assert [each.since for each in found] == [cluster[0].monitor.outages()[0].since]
+
+    run_cluster(scenario, 1)

@@ -91,6 +91,10 @@ class DeadLettersRetried(Struct):
     count: int
 
 
+class DeadLettersDiscarded(Struct):
+    count: int
+
+
 class FailureResolved(Struct):
     id: str
     changed: bool
@@ -448,6 +452,25 @@ async def skip(
     """
     changed = await node.event.skip(group, id, dead_letter=dead_letter, timeout=timeout)
     return FailureResolved(id, changed)
+
+
+@operation(
+    "event.discard",
+    scope="microos:event:write",
+    http="DELETE /groups/{group}/dead-letters",
+    confirm="consumer group {group} will never handle any of its current dead letters",
+    show="dead letters discarded: {count}",
+)
+async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLettersDiscarded:
+    """Discard all of a consumer group's dead letters.
+
+    This includes the dead letters that are too old for `microos event dead-letters` to list. The
+    command is recorded in the audit log.
+
+    Example:
+        microos event discard mailer --yes
+    """
+    return DeadLettersDiscarded(await node.event.discard(group, timeout=timeout))
 
 
 @operation(

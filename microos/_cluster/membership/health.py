@@ -56,6 +56,8 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Name hashes of the instances that are failing this node's calls (`router/_reports.py`)."""
     has_events: bool = False
     """Whether a client has reported that it joined, so that its departure is an event too."""
+    has_failed: bool = False
+    """Whether the node is stopping because an exception escaped from its `open` block."""
 
     def for_service(self, service: str) -> Health:
         """Return the health of one of the node's services."""
@@ -87,6 +89,7 @@ class HealthAnnouncer:
         self._membership = membership
         self._clock = clock
         self._advert = HealthAdvert()
+        self._has_failed = False
 
     @property
     def phase(self) -> Phase:
@@ -102,7 +105,7 @@ class HealthAnnouncer:
         For example, a node may start draining before it becomes ready.
         """
         if PHASES.index(phase) > PHASES.index(self.phase):
-            self._announce(phase=phase, since=self._clock.wall())
+            self._announce(phase=phase, since=self._clock.wall(), has_failed=self._has_failed)
 
     def set_services(self, health: Mapping[str, Health]) -> None:
         """Announce the health of this node's services, keyed by service name."""
@@ -125,6 +128,14 @@ class HealthAnnouncer:
     def set_has_events(self) -> None:
         """Announce that this client takes part in platform events (`monitor/_own_events.py`)."""
         self._announce(has_events=True)
+
+    def record_exit(self, error: BaseException | None) -> None:
+        """Record how the application left its block, for the announcement that it is draining.
+
+        Cancellation, Ctrl-C and `sys.exit` are how applications are asked to stop, so they aren't
+        failures. This method is thread-safe.
+        """
+        self._has_failed |= isinstance(error, Exception)
 
     def _announce(self, **changes: object) -> None:
         self._advert = msgspec.structs.replace(self._advert, **changes)
