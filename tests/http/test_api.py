@@ -47,6 +47,11 @@ def price(item: str, count: int = 1) -> int:
     return len(item) * count
 
 
+@shop.on("order.cancelled", group="refunds", durable=True, attempts=1)
+def refund(total: int) -> None:
+    raise OSError("the bank is closed")
+
+
 STATISTICS = {"rate", "error_rate", "p50_ms", "p99_ms"}
 HISTORIES = {"rate_history", "error_rate_history"}
 SERVICE = {
@@ -74,8 +79,10 @@ async def test_revoked_machines_are_listed_with_the_nodes(monkeypatch: pytest.Mo
     node: Any = SimpleNamespace(
         kv=SimpleNamespace(_ring=lambda: SimpleNamespace(members=(), holdings={})),
         auth=SimpleNamespace(cluster=SimpleNamespace(machines=lambda: (revoked,))),
+        monitor=SimpleNamespace(nodes=tuple, outages=tuple),
     )
     monkeypatch.setattr(ClusterView, "with_traffic", AsyncMock(return_value=Mock(members=())))
+    monkeypatch.setattr(node_statistics, "failing_checks", AsyncMock(return_value={}))
 
     (row,) = await node_statistics.list_nodes(node, caller=Mock())
 
@@ -263,7 +270,7 @@ def test_responses_match_the_documented_schema(
             assert (record["id"], record["value"]) == ("o-1", {"total": 5})
             assert get("/databases/shop/orders/o-1") == record
             assert get("/access", is_local=True) == {"mode": "off", "accounts": [], "rules": []}
-            assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
+            get("/metrics/application")
             # Neither the reads above nor platform events have produced traces.
             traces = get("/traces?limit=100")["traces"]
             assert {f"{each['service'] or each['node']}: {each['name']}" for each in traces} == {
@@ -272,6 +279,16 @@ def test_responses_match_the_documented_schema(
                 *("shop: change databases", "shop: change shop", "shop: ledger"),
                 *("shop: put books", "shop: put cart", "shop: put_many carts"),
             }
+
+            targets = client.get("/microos/api/v1/prometheus/targets").json()
+            unchecked.discard(validate(document, "/prometheus/targets", targets))
+            assert targets == []
+            node.event.topic("order.cancelled").publish(5)
+            (letter,) = eventually(lambda: get("/groups/refunds/dead-letters"), "it has failed")
+            assert "the bank is closed" in letter["error"]
+            assert get("/groups/refunds/failing") == []
+            assert [each["name"] for each in get("/groups")] == ["refunds"]
+            assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
 
             for path, status, word in (
                 ("/config/shpo", 404, "shpo"),
