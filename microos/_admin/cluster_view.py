@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct, field
 
 from microos.errors import MicroosError
+from microos.monitor._findings import Finding
 
 if TYPE_CHECKING:
     from microos._admin.registry import AdminCaller
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from microos.gossip.members import GossipMember
     from microos.metrics._traffic import CallSeries, NodeTraffic, TrafficHistory
     from microos.monitor._checks import CheckResult
-    from microos.monitor._findings import Finding
 
 Period = Literal[300, 900, 3600, 21600, 86400]
 """The length, in seconds, of the time window that statistics and charts cover."""
@@ -247,8 +247,6 @@ def level_of(finding: Finding) -> HealthLevel:
 
 async def current_findings(node: Node) -> list[Finding]:
     """Return the findings for a view, which has already authorized its caller."""
-    from microos.monitor._findings import Finding
-
     try:
         with node._kernel.access.exempt():
             return await node.monitor.findings()

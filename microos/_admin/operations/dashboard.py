@@ -27,10 +27,10 @@ from microos._admin.cluster_view import (
 from microos._admin.registry import AdminCaller, view
 from microos._base.limits import RING_SLOTS
 from microos._security.access import current_identity
+from microos.monitor._findings import Finding, FindingLink
 
 if TYPE_CHECKING:
     from microos._node.node import Node
-    from microos.monitor._findings import Finding
 
 EVENT_MESSAGES = {
     "breaker.opened": (
@@ -159,11 +159,6 @@ class EventNotice(Struct):
     href: str
 
 
-class AlertLink(Struct):
-    label: str
-    href: str
-
-
 class Alert(Struct):
     """A finding of the health engine, as the console shows it."""
 
@@ -177,7 +172,7 @@ class Alert(Struct):
     advice: str
     since: int
     """The Unix time at which the problem started, in milliseconds."""
-    links: list[AlertLink]
+    links: tuple[FindingLink, ...]
     history: list[float | None] = []
     """The error rate over the period, if the alert is about failing calls."""
 
@@ -201,7 +196,7 @@ def alert_of(finding: Finding, cluster: ClusterView) -> Alert:
         "".join(f"{capitalize(each)}." for each in details),
         f"{capitalize(finding.advice)}.",
         milliseconds(finding.since),
-        [AlertLink(link.label, link.href) for link in finding.links],
+        finding.links,
         cluster.traffic.of_service(finding.subject).error_rates() if is_about_calls else [],
     )
 
