@@ -15,5 +15,6 @@ scrape_configs:
     # nothing is counted twice.
     honor_labels: true
     static_configs:
-      # List several nodes, so that monitoring survives the loss of one.
+      # List several nodes, so that monitoring survives the loss of one. If their scrapes overlap,
+      # Prometheus warns about out-of-order samples and drops the older one, which loses no counts.
       - targets: ["10.0.0.5:7980", "10.0.0.6:7980", "10.0.0.7:7980"]

@@ -71,6 +71,8 @@ class MetricGathering:
         self._collected: MetricSets = {}
         self._states: dict[str, bool] = {}
         self._scraped: set[int] | None = None
+        self.is_recorded = False
+        """Whether the ledger has every series and every value of the result."""
 
     async def run(self, query: ClusterQuery[Raw]) -> ClusterReport:
         kernel, request = self._kernel, self._request
@@ -81,6 +83,9 @@ class MetricGathering:
                 deadline = self._clock.now() + self._timeout
                 reading.start_soon(self._run_step, "ledger", deadline, self._read)
                 responses, missing = await query.collect(encode_in_order(request), self._timeout)
+            # While this scrape waited, another target may have shown a silent node's newer values.
+            if missing and request.purpose == "prometheus" and self._states["ledger"]:
+                await self._run_step("ledger", self._deadline, self._read)
             reports, has_ledger = [], self._states["ledger"]
             for name, response in sorted(responses.items()):
                 try:
@@ -104,10 +109,17 @@ class MetricGathering:
             ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
             sum_slots = partial(_combine_instances, request, view, reports, absent + frozen)
-            instances = await kernel.runtime.work(partial(sum_slots, has_ledger=has_ledger))
+            # Prometheus takes any step back from what it has already seen for a counter reset.
+            is_behind = request.purpose == "prometheus" and any(
+                each.has_unrecorded_scrape for each in reports
+            )
+            if is_behind:
+                self._scraped = None
+            is_current = has_ledger and not is_behind
+            instances = await kernel.runtime.work(partial(sum_slots, has_ledger=is_current))
             if request.purpose == "prometheus" and has_ledger:
                 await self._run_step("series", self._deadline, self._start_at_zero, instances)
-        self._states.pop("series", None)
+        self.is_recorded = self._states.pop("series", False) and self._states["ledger"]
         cluster = self._collected | collector_states(self._states) if request.is_scrape else {}
         return ClusterReport(instances, tuple(sorted(m.name for m in absent)), has_ledger, cluster)
 

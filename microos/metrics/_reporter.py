@@ -86,6 +86,7 @@ class MetricReporter:
         self._services = tuple(services) or (kernel.local.service,) * bool(kernel.local.service)
         self._sequence = 0
         self._reusable = -inf, b""
+        self._unrecorded_until = -inf
         self._share: ProcessShare | None = None
         self._siblings = siblings
 
@@ -132,7 +133,11 @@ class MetricReporter:
         role = "client" if kernel.settings.client else "node"
         group = "".join(self._services[:1]) or kernel.settings.name or role
         local = kernel.local
-        return MetricReport(local.node_id, local.boot, local.name, self._services, group, metrics)
+        identity = local.node_id, local.boot, local.name
+        is_unrecorded = self._clock.now() < self._unrecorded_until
+        return MetricReport(
+            *identity, self._services, group, metrics, has_unrecorded_scrape=is_unrecorded
+        )
 
     async def respond(self, call: IncomingCall) -> bytes:
         """Serve `METRICS`."""
@@ -210,9 +215,14 @@ class MetricReporter:
                     continue
             # Without the cluster-level metrics, a scrape would look like an all-clear.
             raise UnavailableError("no member responded; retry when this node is ready")
-        from microos.metrics._gather import MetricGathering
+        from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 
-        report = await MetricGathering(kernel, self._ledger, request, timeout).run(query)
+        gathering = MetricGathering(kernel, self._ledger, request, timeout)
+        report = await gathering.run(query)
+        if request.purpose == "prometheus":
+            self._unrecorded_until = (
+                -inf if gathering.is_recorded else self._clock.now() + SCRAPED_TTL
+            )
         if not isinstance(self._clock, SystemClock):
             # Simulated nodes share the process, whose state must not influence their messages.
             shared = request.select(from_families(registry.collect(has_sources=False)))

@@ -87,6 +87,8 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
     """The name that the node's instance slot starts with."""
     metrics: MetricSets
     is_final: bool = False
+    has_unrecorded_scrape: bool = False
+    """Whether the node's last response to Prometheus may have had values that the ledger lacks."""
 
     @property
     def reporter(self) -> str:

@@ -199,3 +199,50 @@ def test_a_scrape_without_a_quorum_is_fast_and_says_what_is_missing() -> None:
         assert collectors.items() >= {"hang": 0, "fail": 0, "lag": 1, "ledger": 0}.items()
 
     run_cluster(scenario, 4, first=3, services=services)
+
+
+def test_a_series_first_scraped_without_the_ledger_is_not_reset_to_zero_later() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        worker = await start_client(cluster, 3)
+        await scrape(cluster[0], "prometheus")
+        cluster.partition([0], [1, 2])
+        place(worker, 5)
+        await cluster.sleep(1.0)
+        assert by_label(await scrape(cluster[0], "prometheus"), "orders_total") == {"shop/0": 5}
+        cluster.heal()
+        await cluster.sleep(10.0)
+
+        for number in (1, 0):
+            scraped = await scrape(cluster[number], "prometheus")
+            assert by_label(scraped, "orders_total") == {"shop/0": 5}
+        place(worker, 2, "rome")
+        await cluster.sleep(1.0)
+        scraped = await scrape(cluster[2], "prometheus")
+        assert by_label(scraped, "orders_total", "city") == {"berlin": 5, "rome": 0}
+
+    run_cluster(scenario, 4, first=3, services=services)
+
+
+def test_a_scrape_that_waits_for_a_worker_does_not_undo_an_overlapping_one() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def scrape_elsewhere() -> None:
+            await cluster.sleep(0.2)
+            assert by_label(await scrape(cluster[0], "prometheus"), "orders_total") == {"shop/0": 7}
+
+        await cluster.ready()
+        worker = await start_client(cluster, 3)
+        place(worker, 5)
+        await scrape(cluster[0], "prometheus")
+        await cluster.sleep(1.0)
+        place(worker, 2)
+        cluster.partition([1], [3])
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scrape_elsewhere)
+            scraped = await scrape(cluster[1], "prometheus")
+
+        assert by_label(scraped, "microos_instance_up")["shop/0"] == 0
+        assert by_label(scraped, "orders_total") == {"shop/0": 7}
+
+    run_cluster(scenario, 4, first=3, services=services)
