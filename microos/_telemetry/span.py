@@ -166,7 +166,9 @@ class TraceDigest(msgspec.Struct, frozen=True, array_like=True):
     """The root span, the spans with errors, the last event handler, and their ancestors."""
     services: tuple[str, ...]
     durations: dict[str, float]
-    """The duration of the longest span that each node recorded or was called in, by node name."""
+    """The duration of the longest span that each node recorded or was called in, by node name,
+    and of the longest that each service spent on a node, by `SERVICE@NODE`.
+    """
     terms: str
     """The lowercase names, errors and fields of the spans."""
     span_ids: str

@@ -48,8 +48,8 @@ def digest_of(spans: Sequence[Span], *, is_stored: bool = False) -> TraceDigest:
     durations: dict[str, float] = {}
     for span in spans:
         target = str(span.fields.get("node")) if span.kind == "attempt" else span.node
-        for node in (span.node, target):
-            durations[node] = max(span.duration, durations.get(node, 0.0))
+        for key in (span.node, target, *(f"{name}@{target}" for name in _served(span))):
+            durations[key] = max(span.duration, durations.get(key, 0.0))
     services = [name for s in spans for name in (s.service, _callee(s.kind, s.name)) if name]
     # Failed spans come first, so that the limit drops the terms of the others.
     terms = dict.fromkeys(
@@ -70,6 +70,13 @@ def digest_of(spans: Sequence[Span], *, is_stored: bool = False) -> TraceDigest:
 
 def _callee(kind: str, name: str) -> str:
     return name.rpartition(".")[0] if kind in ("call", "handler") else ""
+
+
+def _served(span: Span) -> list[str]:
+    """Return the service whose work a span measures. A call only waits for another service."""
+    if span.kind in ("attempt", "handler") and not span.is_event_handler:
+        return [span.name.rpartition(".")[0]]
+    return [span.service] if span.service and span.kind != "call" else []
 
 
 def _terms(
@@ -191,7 +198,8 @@ def _check(query: TraceQuery, digest: TraceDigest, summary: TraceSummary) -> lis
     if query.failed:
         results.append(summary.status == "failed")
     if query.node:
-        results.append(digest.durations.get(query.node, -1.0) >= query.slower)
+        key = f"{query.service}@{query.node}" if query.service and query.slower else query.node
+        results.append(digest.durations.get(key, -1.0) >= query.slower)
     elif query.slower:
         results.append(any(took >= query.slower for took in digest.durations.values()))
     if query.service:

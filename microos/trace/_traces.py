@@ -295,7 +295,8 @@ class Traces(Handle):
             failed: If true, only return traces with a failed span. Rejections don't count, and
                 neither do the failed attempts of a call that eventually succeeded.
             slower: Only return traces with a span that took at least this many seconds. If `node`
-                is given, it must be one of that node's spans.
+                is given, it must be one of that node's spans, and if `service` is given as well,
+                a span in which that node served the service.
             since: Only return traces that started at or after this Unix time.
             until: Only return traces that started at or before this Unix time. To page through
                 older results, pass the `time` of the last trace on the current page.

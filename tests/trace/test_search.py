@@ -66,6 +66,7 @@ def test_each_filter_matches_any_span_before_the_limit_applies(rate: int) -> Non
         matching: list[dict[str, Any]] = [
             *({"text": text} for text in texts),
             {"failed": True},
+            {"service": "bank", "node": cluster[2].name, "slower": 0.25},
             {"service": "bank", "text": "o-4711"},
             {"node": cluster[2].name, "slower": 0.25, "text": "checkout", "failed": True},
         ]
@@ -74,6 +75,8 @@ def test_each_filter_matches_any_span_before_the_limit_applies(rate: int) -> Non
         for text in ("card=visa", "order=visa-77", trace.id[1:9]):
             assert await search(cluster, text=text) == []
         assert await search(cluster, node=cluster[2].name, slower=0.5) == []
+        # This node only waited for the bank, so it isn't a slow instance of it.
+        assert await search(cluster, service="bank", node=cluster[1].name, slower=0.25) == []
         assert await search(cluster, limit=200) == ["shop.reject rejected"] * 200
 
     settings = Settings.local(trace={"sample": 0.0, "rate": rate})

@@ -275,7 +275,8 @@ function Endpoints({ endpoints, onTry }) {
   `;
 }
 
-function Instances({ instances, alerts }) {
+// Failed attempts are only highlighted if calls fail too, since retries may hide them from callers.
+function Instances({ instances, alerts, isFailing }) {
   const levelOf = (node) =>
     alerts.find(({ links }) => links.some(({ href }) => href === `#/nodes/${node}`))?.level;
   const renderInstance = ({
@@ -305,7 +306,7 @@ function Instances({ instances, alerts }) {
       <td class="n mid">${formatMs(p50_ms)}</td>
       <td class="n ${p99_ms > SLOW_P99_MS ? "error" : ""}">${formatMs(p99_ms)}</td>
       <td class="n mid">${formatMs(handler_p99_ms)}</td>
-      <td class="n ${errorLevel(error_rate)}">${formatPercent(error_rate)}</td>
+      <td class="n ${isFailing ? errorLevel(error_rate) : ""}">${formatPercent(error_rate)}</td>
     </tr>
   `;
   return html`
@@ -323,7 +324,9 @@ function Instances({ instances, alerts }) {
               p99
             </th>
             <th class="n mid" title="The time in the handler alone">Handler p99</th>
-            <th class="n">Error rate</th>
+            <th class="n" title="Includes attempts whose call succeeded after a retry">
+              Failed attempts
+            </th>
           </tr>
         </thead>
         <tbody>${instances.map(renderInstance)}</tbody>
@@ -345,7 +348,11 @@ function ServiceDetail({ name }) {
   `;
   const renderRunning = (service) => html`
     <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
-    <${Instances} instances=${service.instances} alerts=${service.alerts} />
+    <${Instances}
+      instances=${service.instances}
+      alerts=${service.alerts}
+      isFailing=${Boolean(errorLevel(service.error_rate))}
+    />
     <div class="half">
       <${TrafficSplit} service=${service} />
     </div>

@@ -445,11 +445,12 @@ function headlineOf({ spans, cause, status, duration_ms }, path) {
       : `${OUTCOMES[status]} ${took}, but ${failure}`;
   }
   if (status !== "ok") return `${OUTCOMES[status]} ${took}`;
-  if (spans.some((span) => span.status === "retried")) return `Completed in ${took} after a retry`;
+  const retry = spans.some((span) => span.status === "retried") ? " after a retry" : "";
   const [slowest = spans[0]] = spans
     .filter(({ id }) => path.has(id) && !spans.some((child) => child.parent === id))
     .sort((a, b) => b.duration_ms - a.duration_ms);
-  return `Completed in ${took}, most of it in ${slowest.service}`;
+  const node = slowest.kind === "attempt" ? slowest.fields?.node : slowest.node;
+  return `Completed in ${took}${retry}, most of it in ${slowest.service} on ${node}`;
 }
 
 // Returns the spans that are visible, each with its descendants if it is collapsed.
