@@ -340,7 +340,7 @@ class SyncSettings(Section, frozen=True, kw_only=True):
     indefinitely.
     """
 
-    stuck_after: _Wait = 20.0
+    stuck_after: _Wait = 15.0
     """Seconds for which a lock may be held while others wait for it, or have given up waiting,
     before monitoring reports it as stuck. Use inf to disable the check.
     """

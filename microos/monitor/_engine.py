@@ -30,6 +30,8 @@ from microos.monitor._findings import Finding, subject_link
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
+from microos.monitor._recent_calls import WINDOW_MAX
+from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
 from microos.monitor._service_rules import SERVICE_RULES
 from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
 
@@ -73,6 +75,7 @@ TRANSIENT_CHECKS = (
     "few_voters",
     "voter_placement",
     "consumer_lag",
+    "slow_instance",
 )
 TRANSIENT_TIME = 15.0
 """Seconds for which a deployment may cause `TRANSIENT_CHECKS` before polls report them."""
@@ -87,7 +90,8 @@ PROBE_WAIT_FACTOR = 3
 
 def diagnose(snapshot: ClusterSnapshot) -> list[Finding]:
     """Return the problems in a snapshot, most urgent first."""
-    findings = [finding for rule in RULES for finding in rule(snapshot)]
+    unexplained = without_explained_symptoms(snapshot)
+    findings = fold_consequences([each for rule in RULES for each in rule(unexplained)], snapshot)
     return sorted(findings, key=lambda finding: finding.level != "critical")
 
 
@@ -106,6 +110,7 @@ class HealthEngine:
         self._probe = _ProbeResults()
         self._is_probing = False
         self._findings: list[Finding] = []
+        self._seen: dict[tuple[str, str], float] = {}
 
     async def findings(self, timeout: float, *, probe: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
@@ -179,8 +184,14 @@ class HealthEngine:
                 since=known.get((each.check, each.subject), each.since or snapshot.time),
                 links=each.links or (subject_link(each.kind, each.subject),),
             )
-            for each in diagnose(snapshot)
+            for each in diagnose(replace(snapshot, seen=self._seen))
         ]
+        self._seen = {
+            key: at for key, at in self._seen.items() if snapshot.time - at < 2 * WINDOW_MAX
+        }
+        for each in self._findings:
+            if each.check in ROOT_CHECKS:
+                self._seen[each.check, each.subject] = snapshot.time
 
     def _is_probe_due(self, snapshot: ClusterSnapshot) -> bool:
         """Probe sooner when a path may have just broken, or to notice that one was repaired."""

@@ -33,6 +33,9 @@ SLOW_CALLS_MIN = 3
 SLOW_MARGIN = 0.05
 """Seconds by which an instance must be slower than its siblings, since smaller gaps are noise."""
 
+WARM_UP_TIME = 5.0
+"""Seconds after a process has become ready in which its latency isn't judged."""
+
 
 def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for outage in snapshot.outages:
@@ -180,6 +183,11 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         for node in snapshot.nodes
         if node.state != "dead"
     }
+    warm = {
+        node.name: node.ready_since + WARM_UP_TIME
+        for node in snapshot.nodes
+        if node.state != "dead"
+    }
     siblings: dict[tuple[str, str], dict[str, Series]] = {}
     for key, series in sorted(snapshot.calls.instances.items()):
         service, _, name = key.partition("@")
@@ -189,7 +197,10 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         calls = {name: latest(each, snapshot.time, CALLS_MIN) for name, each in instances.items()}
         tails = {n: c.durations.quantile(0.9) for n, c in calls.items() if c.count >= CALLS_MIN}
         for name, series in instances.items():
-            own = latest(series, snapshot.time, SLOW_CALLS_MIN)
+            # A cold process is slow, and so was its predecessor of the same name as it shut down.
+            # Callers then avoid the instance, so those few calls would decide for up to a minute.
+            judged = {begin: point for begin, point in series.items() if begin >= warm[name]}
+            own = latest(judged, snapshot.time, SLOW_CALLS_MIN)
             others = [tail for other, tail in tails.items() if other != name]
             if own.count < SLOW_CALLS_MIN or not others:
                 continue
@@ -206,7 +217,7 @@ def _check_slow_instances(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                     f"{service} is slow on {name}: calls typically take {1000 * typical:.0f} ms, "
                     f"while 90% take less than {max(1, 1000 * usual):.0f} ms on its siblings",
                     f"check the CPU, the logs and the dependencies of {name}, or restart it",
-                    _since(series, partial(_is_slow, limit=limit)),
+                    _since(judged, partial(_is_slow, limit=limit)),
                     (traces, subject_link("service", service), subject_link("node", name)),
                 )
 

@@ -93,6 +93,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     node_id: str = ""
     since: float = 0.0
     """When the member entered its `state`, as Unix time."""
+    ready_since: float = 0.0
+    """When the process became ready, as Unix time, or infinity while it starts or stops."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -128,6 +130,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     time: float = 0.0
     """When the snapshot was taken, as Unix time."""
     outages: tuple[Outage, ...] = ()
+    seen: dict[tuple[str, str], float] = {}
+    """When each recent outage was last reported, as Unix time, keyed by check and subject."""
     checks: tuple[CheckResult, ...] = ()
     """The failing health checks of the nodes that responded."""
     locks: tuple[LockUsage, ...] = ()
@@ -273,6 +277,7 @@ def _node_snapshot(
     symptoms = report and read_symptoms(report[1], is_trusted=not is_untrusted(member.node_id))
     usage = report[0] if report and symptoms else None
     ahead = usage.time - min(max(usage.time, asked[0]), asked[1]) if usage and usage.time else 0.0
+    health = health_of(member)
     return NodeSnapshot(
         member.name,
         str(member.address),
@@ -285,6 +290,7 @@ def _node_snapshot(
         symptoms or Symptoms(),
         member.node_id,
         booted + member.since,
+        health.since - ahead if health.phase == "ready" else inf,
     )
 
 

@@ -147,9 +147,11 @@ def test_doctor_reports_calls_to_a_service_that_is_cut_off(settings: Settings) -
 
         cluster.partition([INSTANCE], [0, 1, 2, CALLER])
         await cluster.wait_until(lambda: not cluster[CALLER].discovery.instances("shop"), 30.0)
-        path, symptom = await problems_after_a_failed_call()
-        assert path.startswith(f"{caller} cannot reach {cluster[INSTANCE].name} at")
-        assert symptom == missing
+        await cluster.wait_until(lambda: bool(cluster[0].monitor.outages()), 30.0)
+        assert await problems_after_a_failed_call() == []
+        [down] = [e for e in await cluster[0].monitor.findings() if e.check == "service_down"]
+        address = cluster[INSTANCE]._kernel.local.address
+        assert f"{cluster[INSTANCE].name} at {address} is down or cut off" in down.advice
 
     run(scenario, settings)
 

@@ -192,14 +192,16 @@ def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
         hung = await held(cluster, cluster[2], "hung")
         await held(cluster, cluster[2], "unwanted")
         await held(cluster, cluster[2], "pool", limit=2)
-        Holder(cluster, cluster[1], "hung")  # It gives up before the lock counts as stuck.
+        Holder(
+            cluster, cluster[1], "hung", wait=10.0
+        )  # It gives up before the lock counts as stuck.
         for number in (1, 2):
             node = cluster[number]
             Holder(cluster, node, "lifetime", wait=math.inf, warn_after=math.inf)
             Holder(cluster, node, "election", wait=math.inf, namespace="microos.leader")
             cluster.start_soon(busy(cluster, "busy"))
             cluster.start_soon(busy(cluster, "pool", limit=2))
-        await cluster.sleep(18.0)
+        await cluster.sleep(13.0)
         assert not await reported(cluster[0])
 
         await cluster.sleep(4.0)
@@ -207,7 +209,7 @@ def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
         assert [*found] == ["hung"]
         assert "by n2" in found["hung"] and "1 waiter gave up" in found["hung"]
         ages, waiters = await cluster[0]._kernel.telemetry.cluster_collectors["locks"](1.0)
-        assert {name: isinstance(age, float) and age > 20 for (name,), age in ages.samples} == {
+        assert {name: isinstance(age, float) and age > 15 for (name,), age in ages.samples} == {
             "hung": True,
             "unwanted": True,
             "pool": True,
@@ -216,7 +218,7 @@ def test_only_a_lock_that_makes_no_progress_is_reported() -> None:
         assert dict(waiters.samples)["busy",] == 1
 
         await cluster[0].sync.force_release("hung", hung.token)
-        await cluster.sleep(10.0)
+        await cluster.sleep(15.0)
         assert {*await reported(cluster[0])} == {"unwanted", "pool"}
 
     run_cluster(scenario, 3, settings=Settings.lan(sync={"stuck_after_uncontended": 30.0}))

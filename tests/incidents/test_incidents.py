@@ -126,6 +126,10 @@ def verdict(findings: list[dict[str, Any]]) -> set[tuple[str, str]]:
     return {(finding["check"], finding["subject"]) for finding in findings}
 
 
+def critical(findings: list[dict[str, Any]]) -> list[str]:
+    return [finding["check"] for finding in findings if finding["level"] == "critical"]
+
+
 @pytest.fixture(
     scope="module",
     params=[
@@ -166,6 +170,7 @@ def test_nothing_fires_on_a_healthy_cluster_or_in_a_rolling_restart(on_call: OnC
     on_call.wait_for_all_clear()
     on_call.screenshot("healthy")
     assert on_call.prometheus.alerts(since=since) == set()
+    assert on_call.prometheus.alerts('alertname="MicroosSlowInstance"', since) == set()
 
 
 def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
@@ -197,8 +202,9 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
             subject="stock",
             alert="MicroosSlowInstance",
             headline=f"[Ss]tock is slow on {slow}",
-            link="Service",
-            cause=(re.compile(f"^{slow}$"), "Handler p99"),
+            link="Slow traces",
+            clicks=("main tbody a.cover",),
+            cause=(f"most of it in stock on {slow}",),
         ),
         Incident(
             shop.poison_event,
@@ -229,17 +235,14 @@ def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
         ),
     )
     on_call.wait_for_all_clear()
-    # Once shipping is dead, its port is closed and calls to it fail. A peer also had replicas.
-    consequences = {("network_path", shipping), ("error_rate", "shipping"), ("no_instance", "")}
-    consequences |= {("node_down", shipping), ("under_replicated", "")}
-    if shipping in shop.entry.status()["voters"]:  # It may have taken over in a restart.
-        consequences.add(("quorum_at_risk", ""))
-    related = {f"{check} {subject}".strip() for check, subject in consequences}
-    related |= {"MicroosHighErrorRate shipping", f"MicroosNodeDown {shipping}"}
+    # A peer also had replicas, whose loss has a remedy of its own.
+    is_peer = on_call.topology == "embedded"
+    lost_replicas = {("node_down", shipping)} if is_peer else set()
+    related = {f"MicroosNodeDown {shipping}"} if is_peer else set()
     since = time.time()
 
     with on_call.during(*incidents):
-        expected = consequences | {(incident.check, incident.subject) for incident in incidents}
+        expected = lost_replicas | {(incident.check, incident.subject) for incident in incidents}
         on_call.wait(lambda: verdict(shop.doctor()) <= expected, f"doctor finds only {expected}")
         for query in dashboard_queries():
             on_call.wait(partial(has_data, server, query), f"{query} returns data")
@@ -271,11 +274,8 @@ def test_a_lost_quorum_is_reported_explained_and_resolved(on_call: OnCall) -> No
     since = time.time()
 
     with on_call.during(incident):
-        fired = on_call.prometheus.alerts(since=since)
+        fired = on_call.prometheus.alerts('alertstate="firing",severity="critical"', since)
+        on_call.wait(lambda: critical(on_call.shop.doctor()) == ["no_leader"], "it is the only one")
     on_call.wait(lambda: incident.firing not in on_call.prometheus.alerts(), "the alert resolves")
 
-    # The voters are dead, and with them most replicas of the bucket that orders writes to.
-    related = re.compile(
-        r"MicroosNodeDown|network_path|under_replicated|replacement_paused|\w+ orders$"
-    )
-    assert {alert for alert in fired if not related.match(alert)} == {incident.firing}
+    assert fired == {incident.firing}

@@ -131,6 +131,8 @@ def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -
 
     found = [f"{each.level}: {each.problem}" for each in diagnose(seen)]
 
+    if "critical: d is dead but still owns" in damages:
+        damages = damages - {"critical: 7 of 1024 slots"}  # That is its consequence.
     levels = [line.partition(":")[0] for line in found]
     assert levels == sorted(damage.partition(":")[0] for damage in damages)
     assert all(any(line.startswith(damage) for line in found) for damage in damages)
@@ -210,9 +212,9 @@ def test_a_voter_that_cannot_write_is_not_told_to_start(free: float, advice: str
 
 
 def test_the_missing_voter_is_named() -> None:
-    seen = changed("c", state="dead", usage=None)(own(voters_may_fail=0)(HEALTHY))
+    seen = replace(own(voters_may_fail=0)(HEALTHY), nodes=HEALTHY.nodes[:2])
 
-    found = diagnose(seen)[0]
+    [found] = diagnose(seen)
 
     assert found.problem.endswith(
         "would make config changes, locks and events unavailable, because c cannot be reached"
