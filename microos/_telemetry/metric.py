@@ -20,7 +20,14 @@ from typing import ClassVar, Generic, TypeVar
 from microos._base import limits
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.log_record import safe_str
-from microos._telemetry.metric_registry import NAME, MetricFamily, Registry, Sample, registry
+from microos._telemetry.metric_registry import (
+    NAME,
+    MetricFamily,
+    Registry,
+    Sample,
+    prometheus_client_collectors,
+    registry,
+)
 
 OVERFLOW = "overflow"
 """The label value of the catch-all series that is used once a metric hits its cardinality limit."""
@@ -44,11 +51,23 @@ os.register_at_fork(
 )
 
 
+_foreign_at_fork: list[object] = []
+
+
+def _read_foreign_values() -> None:
+    """Read `prometheus_client` in the parent, because a child may inherit its locks in use."""
+    # In multiprocess mode, the library itself starts each child at zero.
+    if not {"PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"} & os.environ.keys():
+        collectors = prometheus_client_collectors(counts=True)
+        _foreign_at_fork[:] = [family for each in collectors for family in each.collect()]
+
+
 def _note_inherited_values() -> None:
     registry._inherited = registry.collect(has_sources=False)
+    registry._inherited_foreign = list(_foreign_at_fork)
 
 
-os.register_at_fork(after_in_child=_note_inherited_values)
+os.register_at_fork(before=_read_foreign_values, after_in_child=_note_inherited_values)
 
 
 class _AtomicNumber:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from _thread import allocate_lock
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, Protocol
@@ -90,6 +91,8 @@ class Registry:
         """The open nodes, which report their metrics to the cluster themselves."""
         self._inherited: list[MetricFamily] = []
         """The values at the time when this process was forked, which belong to its parent."""
+        self._inherited_foreign: list[Any] = []
+        """Likewise, the metric families of `prometheus_client`."""
         self._labels: dict[str, str] = {}
         """Constant labels that are added to every metric."""
 
@@ -163,6 +166,26 @@ class Registry:
         for source in [*self._sources, *self._node_sources] if has_sources else ():
             found |= {family.name: family for family in source()}
         return [self._with_labels(found[name]) for name in sorted(found)]
+
+
+def prometheus_client_collectors(*, counts: bool) -> list[Any]:
+    """Return the counting, or the other, collectors in `prometheus_client`'s default registry."""
+    client: Any = sys.modules.get("prometheus_client")
+    # Another thread may be in the middle of importing the package.
+    if not all(hasattr(client, name) for name in ("REGISTRY", "Counter", "Histogram", "Summary")):
+        return []
+    # In multiprocess mode, each metric object still holds the values of its own process. The
+    # collector that merges the files of all workers would count them once per worker.
+    multiprocess = sys.modules.get("prometheus_client.multiprocess")
+    merged = getattr(multiprocess, "MultiProcessCollector", ())
+    counting = (client.Counter, client.Histogram, client.Summary)
+    # The public `collect` can neither skip a collector nor continue after one has failed.
+    collectors = list(getattr(client.REGISTRY, "_collector_to_names", [client.REGISTRY]))
+    return [
+        each
+        for each in collectors
+        if isinstance(each, counting) == counts and not isinstance(each, merged)
+    ]
 
 
 registry = Registry()

@@ -9,7 +9,7 @@ Every step has a timeout and none needs a quorum. Whatever couldn't be read is r
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -41,6 +41,7 @@ from microos.metrics._reports import (
     from_families,
     sum_metrics,
 )
+from microos.metrics._traffic import current_callees
 
 SCRAPED = "scraped"
 """The key under which the hashes of the series that Prometheus has seen are stored."""
@@ -108,7 +109,10 @@ class MetricGathering:
                 if member.state is MemberState.DEAD and member.is_client and not member.is_refused
             ]
             view = LedgerView(self._view.directory, dict(self._view.counts))
-            sum_slots = partial(_combine_instances, request, view, reports, absent + frozen)
+            callees = current_callees(kernel.members.all(), self._clock.now())
+            sum_slots = partial(
+                _combine_instances, request, view, reports, absent + frozen, callees
+            )
             # Prometheus takes any step back from what it has already seen for a counter reset.
             is_behind = request.purpose == "prometheus" and any(
                 each.has_unrecorded_scrape for each in reports
@@ -198,6 +202,7 @@ def _combine_instances(
     view: LedgerView,
     reports: Sequence[MetricReport],
     absent: Sequence[GossipMember],
+    callees: Collection[str],
     *,
     has_ledger: bool,
 ) -> list[InstanceMetrics]:
@@ -207,13 +212,20 @@ def _combine_instances(
     directory, counts = view.directory, view.counts
     slots = slots_by_reporter(directory)
     found = [_by_node_name(each, each.metrics) for each in reports if each.reporter not in slots]
+    # The counts that a metric collected before a deployment changed its type are left out.
+    declared = {key: each.name for report in reports for key, each in report.metrics.items()}
+    names = set(declared.values())
     for slot, tenants in sorted(directory.items()):
         record = counts.get(slot, SlotTotals())
         running = [each.reporter for each in tenants if not each.has_exited]
         present = [responded[reporter] for reporter in running if reporter in responded]
         for report in present:
             record = record.with_report(report.reporter, cumulative(report.metrics))
-        parts = [request.select(each) for each in (record.exited, *record.entries.values())]
+        record = record.without_callees(callees)
+        parts = [
+            {k: v for k, v in request.select(each).items() if k in declared or v.name not in names}
+            for each in (record.exited, *record.entries.values())
+        ]
         # Other nodes may be showing newer values than this node remembers, and Prometheus would
         # take each step back for a counter reset.
         if request.is_scrape and not has_ledger and not present:

@@ -44,6 +44,7 @@ from microos.metrics._traffic import (
     HistoryPoint,
     NodeTraffic,
     TrafficHistory,
+    current_callees,
     decode_batches,
     decode_point,
     service_of,
@@ -286,9 +287,8 @@ class History(Handle):
                     calls = point.calls.setdefault(kind, {}).setdefault(name, CallStatistics())
                     errors, rejections = (found.count * (outcome == o) for o in (FAILED, REJECTED))
                     calls.add(CallStatistics(errors, found, rejections))
-            if kind == "attempt" and recent:
-                # Recycled workers have new names, and would soon exhaust the cardinality limit.
-                known = {OVERFLOW, *(member.name for member in self._kernel.members.all())}
+            if kind == "attempt" and durations._series:
+                known = current_callees(self._kernel.members.all(), now)
                 durations.prune(lambda labels, known=known: labels[1] not in known)
         self._points.point_at(time).add(point)
         self._add_to_batch(start_of(time, LENGTHS[0]), point)

@@ -38,8 +38,10 @@ from microos.metrics._reports import (
     MetricSets,
     cumulative,
     downscale,
+    lost_to_reset,
     sum_metrics,
 )
+from microos.metrics._traffic import current_callees
 
 BUCKET = "microos.metrics"
 
@@ -53,7 +55,10 @@ GOSSIP_DELAY = 30.0
 """Seconds for which a new tenant is presumed alive although this node hasn't heard of it."""
 
 TENANTS_MAX = 8
-"""The number of former tenants that a slot recognizes, in case one of their reports is late."""
+"""The number of exited tenants, and of vanished ones, whose late reports a slot recognizes."""
+
+IDLE_GROUPS_MAX = 100
+"""The number of groups without a process, beyond which new node names share one group."""
 
 ENTRIES_MAX = 3
 """The number of tenants without a final report whose counts a slot keeps apart."""
@@ -84,7 +89,7 @@ class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
     """The counters and histograms of a slot's tenants."""
 
     exited: MetricSets = {}
-    """The sum of the tenants that no longer have an entry."""
+    """The sum of the tenants that no longer have an entry, and of values that were reset."""
     entries: dict[str, MetricSets] = {}
     """The latest values by `MetricReport.reporter`, the most recently changed last."""
     closed: tuple[str, ...] = ()
@@ -96,17 +101,19 @@ class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
         """Return the record with a tenant's newer values, or itself if there are none."""
         if reporter in self.closed:
             return self
-        known, changed = self.entries.get(reporter, {}), {}
+        known, changed, exited = self.entries.get(reporter, {}), {}, self.exited
         for key, each in metrics.items():
             if (before := known.get(key)) is None:
                 changed[key] = each
             elif each.sequence >= before.sequence and each.series != before.series:
                 # A series that the application has removed keeps its count.
                 changed[key] = replace(each, series=before.series | each.series)
+                if lost := lost_to_reset(before, each):
+                    exited = sum_metrics([exited, {key: replace(each, series=lost)}])
         if not changed:
             return self
         others = {key: entry for key, entry in self.entries.items() if key != reporter}
-        return replace(self, entries=others | {reporter: known | changed})
+        return replace(self, exited=exited, entries=others | {reporter: known | changed})
 
     def without_entry(self, reporter: str) -> "SlotTotals":
         """Return the record with a tenant's entry added to `exited`."""
@@ -116,7 +123,7 @@ class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def without_callees(self, known: Collection[str]) -> "SlotTotals":
-        """Return the record without attempts sent to forgotten nodes, whose names never return."""
+        """Return the record without the attempts that were sent to nodes other than `known`."""
 
         def prune(metrics: MetricSets) -> MetricSets:
             if (each := metrics.get(_ATTEMPTS)) is None:
@@ -194,13 +201,18 @@ class MetricLedger:
         members = {member.node_id: member for member in self._kernel.members.all()}
         is_running = partial(_is_running, members=members, now=now)
         for report in reports:
-            slot, number = slots.get(report.reporter), 0
+            slot, number, group = slots.get(report.reporter), 0, report.group
+            if not report.services and f"{group}/0" not in directory:
+                # Jobs that are named after their pod would otherwise add a group with every run.
+                busy = {group_of(s) for s, held in directory.items() if any(map(is_running, held))}
+                if len({*map(group_of, directory)} - busy) >= IDLE_GROUPS_MAX:
+                    group = OVERFLOW
             while slot is None:
-                tenants = directory.get(name := f"{report.group}/{number}", [])
+                tenants = directory.get(name := f"{group}/{number}", [])
                 if not any(each.node_id != report.node_id and is_running(each) for each in tenants):
                     service = "".join(report.services[:1])
                     tenant = SlotTenant(report.node_id, report.boot, service, now)
-                    directory[slot := name] = [*tenants[-TENANTS_MAX:], tenant]
+                    directory[slot := name] = [*_remembered(tenants), tenant]
                 number += 1
             if report.is_final:
                 directory[slot] = [
@@ -220,7 +232,7 @@ class MetricLedger:
     ) -> SlotTotals:
         """Add its tenants' reports to a slot, renew its TTL, and return the stored record."""
         stored = [(each, downscale(cumulative(each.metrics), STORED_FACTOR)) for each in reports]
-        names, results = {OVERFLOW, *(each.name for each in self._kernel.members.all())}, []
+        names, results = current_callees(self._kernel.members.all(), self._clock.now()), []
 
         def change(data: bytes) -> bytes:
             counts = _decode_counts(data) if data else SlotTotals()
@@ -260,7 +272,7 @@ class MetricLedger:
         """Store what has changed since `view`, update it, and return whether all writes worked."""
         view.directory = await self.assign(view.directory, reports, timeout)
         slots, due = slots_by_reporter(view.directory), dict[str, list[MetricReport]]()
-        groups, now = {each.group for each in reports}, self._clock.wall()
+        groups, now = {group_of(slots[each.reporter]) for each in reports}, self._clock.wall()
         for slot, counts in view.counts.items():
             if group_of(slot) in groups and now > counts.written + TTL / 7:
                 due[slot] = []
@@ -280,6 +292,12 @@ class MetricLedger:
                 nursery.start_soon(write, slot)
                 await trio.lowlevel.checkpoint()
         return not due
+
+
+def _remembered(tenants: Sequence[SlotTenant]) -> list[SlotTenant]:
+    """Trim a slot's former tenants. Recycled ones must not displace one that may still return."""
+    vanished = [each for each in tenants if not each.has_exited][-TENANTS_MAX:]
+    return [each for each in tenants if each in vanished or each in tenants[-TENANTS_MAX:]]
 
 
 def _is_running(tenant: SlotTenant, members: dict[NodeId, GossipMember], now: float) -> bool:

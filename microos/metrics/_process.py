@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -20,7 +19,7 @@ from msgspec.structs import replace
 
 from microos._cluster.kernel import Kernel
 from microos._telemetry import process_metrics
-from microos._telemetry.metric_registry import Source, registry
+from microos._telemetry.metric_registry import Source, prometheus_client_collectors, registry
 from microos.metrics._reports import (
     MetricSets,
     SeriesSet,
@@ -48,7 +47,10 @@ class ProcessShare:
         self.kernel: Kernel | None = None
         """The node that reports them."""
         self._baseline: MetricSets = {}
-        self._reported = from_families(registry._inherited)
+        foreign = _convert(registry._inherited_foreign, is_cumulative=True)
+        self._reported = merge_by_name(
+            from_families(registry._inherited), {each.key: each for each in foreign}
+        )
         self._limiter = trio.CapacityLimiter(1)
 
     def take_over(self, kernel: Kernel) -> None:
@@ -121,23 +123,8 @@ def prometheus_client_metrics() -> MetricSets:
 
 
 def _collector_readers(*, counts: bool) -> list[Callable[[], MetricSets]]:
-    """Return a function for each of the default registry's counting, or other, collectors."""
-    client: Any = sys.modules.get("prometheus_client")
-    # Another thread may be in the middle of importing the package.
-    if not all(hasattr(client, name) for name in ("REGISTRY", "Counter", "Histogram", "Summary")):
-        return []
-    # In multiprocess mode, each metric object still holds the values of its own process. The
-    # collector that merges the files of all workers would count them once per worker.
-    multiprocess = sys.modules.get("prometheus_client.multiprocess")
-    merged = getattr(multiprocess, "MultiProcessCollector", ())
-    counting = (client.Counter, client.Histogram, client.Summary)
-    # The public `collect` can neither skip a collector nor continue after one has failed.
-    collectors = list(getattr(client.REGISTRY, "_collector_to_names", [client.REGISTRY]))
-    return [
-        partial(_read_collector, each, is_cumulative=counts)
-        for each in collectors
-        if isinstance(each, counting) == counts and not isinstance(each, merged)
-    ]
+    collectors = prometheus_client_collectors(counts=counts)
+    return [partial(_read_collector, each, is_cumulative=counts) for each in collectors]
 
 
 def _read_source(source: Source) -> MetricSets:

@@ -87,7 +87,8 @@ def render_cluster(report: ClusterReport) -> str:
     reserved = {each.name for each, _ in parts} - {"microos_collector_up"}
     for instance in report.instances:
         labels = (("instance", instance.instance), ("service", instance.service))
-        parts += [(m, labels) for m in instance.metrics.values() if m.name not in reserved]
+        own = instance.metrics.values()
+        parts += [(m, labels) for m in own if _valid_name(m.name) not in reserved]
     by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
     for part in parts:
         by_name.setdefault(_family_name(part[0], is_open=False), []).append(part)

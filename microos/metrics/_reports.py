@@ -22,6 +22,9 @@ STORED_FACTOR = 16
 PLATFORM_PREFIXES = ("microos_", "process_", "python_")
 """The prefixes of the metrics that the application didn't declare."""
 
+SUFFIXES = ("", "_total", "_bucket", "_count", "_sum", "_gcount", "_gsum")
+"""What the name of a series may add to the name of its metric."""
+
 MetricKind = Literal["counter", "gauge", "histogram", "summary", "untyped"]
 
 MetricPurpose = Literal["query", "application", "scrape", "prometheus", "checkpoint"]
@@ -171,20 +174,22 @@ def cumulative(metrics: MetricSets) -> MetricSets:
 
 
 def without_invalid(metrics: MetricSets) -> MetricSets:
-    """Drop the values of an untrusted client that couldn't be added to others and stored."""
+    """Drop the values of an untrusted client that couldn't be added, stored or rendered."""
 
-    def is_valid(each: SeriesSet, value: SeriesValue) -> bool:
+    def is_valid(each: SeriesSet, suffix: str, value: SeriesValue) -> bool:
         if not isinstance(value, Distribution):
-            return not each.is_cumulative or isfinite(value)
+            return suffix in SUFFIXES and (not each.is_cumulative or isfinite(value))
         return (
-            each.kind == "histogram"
+            (each.kind, suffix) == ("histogram", "")
             and FACTOR % value.factor == 0
             and value.count < 2**53
             and all(abs(index) < 1000 * value.factor for index in value.buckets)
         )
 
     return {
-        each.key: replace(each, series={k: v for k, v in each.series.items() if is_valid(each, v)})
+        each.key: replace(
+            each, series={k: v for k, v in each.series.items() if is_valid(each, k[0], v)}
+        )
         for each in metrics.values()
     }
 
@@ -209,7 +214,8 @@ def downscale(metrics: MetricSets, factor: int) -> MetricSets:
 
 def upscale(value: Distribution, factor: int = FACTOR) -> Distribution:
     """Return a copy with `factor`, so that a merge doesn't downscale more precise histograms."""
-    ratio = max(1, factor // value.factor)
+    if (ratio := factor // value.factor) <= 1:
+        return value.copy()
     buckets = {index * ratio + ratio // 2: count for index, count in value.buckets.items()}
     return Distribution(buckets, value.factor * ratio, value.not_positive, value.sum)
 
@@ -236,6 +242,25 @@ def sum_metrics(parts: Iterable[MetricSets]) -> MetricSets:
                 series[labels] = add_values(series[labels], value) if labels in series else value
             total[key] = replace(each, series=series)
     return total
+
+
+def lost_to_reset(before: SeriesSet, after: SeriesSet) -> dict[SeriesKey, SeriesValue]:
+    """Return the earlier values of the series that a process has reset between two reports."""
+
+    def count(value: SeriesValue) -> float:
+        return value.count if isinstance(value, Distribution) else value
+
+    def child(key: SeriesKey) -> tuple[tuple[str, str], ...]:
+        """Identify the buckets, count and sum of a classic histogram, which are reset together."""
+        return tuple(pair for pair in key[1] if pair[0] != "le")
+
+    reset = {
+        child(key)
+        for key, value in after.series.items()
+        # A negative observation lowers a sum.
+        if key[0] != "_sum" and key in before.series and count(value) < count(before.series[key])
+    }
+    return {k: v for k, v in before.series.items() if reset and child(k) in reset}
 
 
 def subtract_metrics(metrics: MetricSets, baseline: MetricSets) -> MetricSets:

@@ -22,7 +22,8 @@ from microos._base.codec import Decoder, encode_in_order
 from microos._base.types import NodeId
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.durations import FACTOR
-from microos.gossip.members import GossipMember
+from microos._telemetry.metric import OVERFLOW
+from microos.gossip.members import GossipMember, MemberState
 
 SAMPLE_INTERVAL = 10.0
 """Seconds between samples of a node's metrics."""
@@ -44,6 +45,9 @@ ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "kv", "commit")
 
 BATCH_AGE_MAX = 300
 """Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
+
+CALLEE_TTL = 300.0
+"""Seconds for which the attempts sent to a node are still exported after it has left or died."""
 
 K = TypeVar("K", bound=Hashable)
 
@@ -290,8 +294,12 @@ class ClusterTraffic:
         for name, node in reports.nodes.items():
             points = self._points[name] = [HistoryPoint() for _ in self._numbers]
             for begin, point in node.points:
-                if begin // length in self._numbers:
-                    points[begin // length - first].add(decode_point(point))
+                if begin // length not in self._numbers:
+                    continue
+                if (known := points[begin // length - first]).calls or known.cpu:
+                    known.add(decode_point(point))
+                else:
+                    points[begin // length - first] = decode_point(point)
         archives = (node.archive for node in reports.nodes.values() if node.archive is not None)
         archive = next(archives, None)
         archived = {start // length: decode_archived(p) for start, p in (archive or {}).items()}
@@ -377,6 +385,12 @@ class ClusterTraffic:
         for position, found in enumerate(self._calls):
             for source, kind, name, calls in found:
                 yield source, position, kind, name, calls
+
+
+def current_callees(members: Iterable[GossipMember], now: float) -> set[str]:
+    """Return the values of `callee_instance` to keep. Every recycled worker has a new name."""
+    recent = (m for m in members if m.state <= MemberState.SUSPECT or now < m.since + CALLEE_TTL)
+    return {OVERFLOW, *(member.name for member in recent)}
 
 
 def start_of(time: float, length: int) -> int:

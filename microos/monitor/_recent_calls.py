@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from microos.discovery._record import is_internal
 from microos.metrics._traffic import (
@@ -38,6 +39,14 @@ def recent_calls(history: TrafficHistory) -> RecentCalls:
     """Merge the nodes' data points. The older ones are only decoded to date a failure."""
     calls = _merge(history, int(WINDOW_MAX / LENGTHS[0]))
     has_errors = any(point.errors for each in calls.endpoints.values() for point in each.values())
+    if has_errors and any(node.archive for node in history.nodes.values()):
+        # The archive has the older calls already merged, which is far cheaper with many nodes.
+        after = history.time - WINDOW_MAX - LENGTHS[0]
+        nodes = {
+            name: replace(node, points=[each for each in node.points if each[0] >= after])
+            for name, node in history.nodes.items()
+        }
+        history = replace(history, nodes=nodes)
     return _merge(history, POINTS) if has_errors else calls
 
 

@@ -61,7 +61,7 @@ else:
     client.Info("build", "Build.").info({"commit": "abc"})
     client.Enum("phase", "Phase.", states=["on", "off"])
 with client_node():
-    orders.inc()
+    count()
 if os.fork() == 0:
     with client_node():
         count()
@@ -114,8 +114,8 @@ def test_each_count_of_a_process_is_reported_once(tmp_path: Path, mode: str) -> 
 
     assert len({(s.name, *sorted(s.labels.items())) for s in samples}) == len(samples)
     assert total("orders_total", service="shop") == 3
-    assert total("visits_total", service="shop", exported_service="web") == 2
-    assert (total("visit_seconds_bucket", le="0.25"), total("page_bytes_sum")) == (2, 20)
+    assert total("visits_total", service="shop", exported_service="web") == 3
+    assert (total("visit_seconds_bucket", le="0.25"), total("page_bytes_sum")) == (3, 30)
     assert (total("carts"), total("microos_instance_up")) == (4, 3)
     assert total("microos_collector_up", collector="application", service="shop") == 0
     assert total("build_info", commit="abc") == total("phase", phase="on") == (mode == "default")

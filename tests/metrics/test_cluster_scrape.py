@@ -15,7 +15,7 @@ from microos import Node
 from microos._storage.memory import MemoryDisk
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.errors import NoQuorumError
-from microos.metrics import Counter, Histogram
+from microos.metrics import Counter, Gauge, Histogram, _ledger, _traffic
 from microos.metrics._metrics import CHECKPOINT_INTERVAL
 from microos.metrics._prometheus import render_cluster
 from microos.service import Service
@@ -246,3 +246,68 @@ def test_a_scrape_that_waits_for_a_worker_does_not_undo_an_overlapping_one() -> 
         assert by_label(scraped, "orders_total") == {"shop/0": 7}
 
     run_cluster(scenario, 4, first=3, services=services)
+
+
+def test_totals_survive_a_reset_and_a_change_of_type() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        worker = await start_client(cluster, 3)
+        for total, count in ((5, 5), (7, 2)):
+            place(worker, count)
+            for name in ("orders", "order_seconds"):
+                assert (await cluster[0].metrics.cluster(name)).value == total
+                worker._kernel.telemetry.metrics._find(name).reset()
+        await cluster.stop(3)
+        registry = (await start_client(cluster, 3))._kernel.telemetry.metrics
+        Gauge("orders", "Open orders.", registry=registry).set(3)
+        await cluster.sleep(1.0)
+
+        assert (await cluster[0].metrics.cluster("orders")).value == 3
+        assert (await cluster[0].metrics.cluster("order_seconds")).value == 7
+
+    run_cluster(scenario, 4, first=3, services=services)
+
+
+def test_a_frozen_worker_is_recognized_however_often_its_slot_is_recycled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_ledger, "TENANTS_MAX", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        place(frozen := await start_client(cluster, 3), 100)
+        await scrape(cluster[0])
+        cluster.pause(3, 40.0)
+        await cluster.wait_until(partial(is_gone, cluster, frozen.id), 30.0)
+        place(await start_client(cluster, 4), 1)
+        await cluster.stop(4)
+        place(await start_client(cluster, 4), 1)
+        await cluster.wait_until(lambda: not is_gone(cluster, frozen.id), 60.0)
+        await cluster.sleep(2.0)
+
+        assert by_label(await scrape(cluster[0]), "orders_total") == {"shop/0": 102}
+
+    run_cluster(scenario, 5, first=3, services=services)
+
+
+def test_departed_nodes_do_not_add_series_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_ledger, "IDLE_GROUPS_MAX", 2)
+    monkeypatch.setattr(_traffic, "CALLEE_TTL", 5.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        attempts = cluster[0]._kernel.telemetry.metrics._find("microos_attempt_duration_seconds")
+        for number in range(3, 7):
+            place(job := await start_client(cluster, number), 1)
+            attempts.add(("job", name := job.name), None, 0.1)
+            await cluster.stop(number)
+        callees = "microos_attempt_duration_seconds_count", "callee_instance"
+        assert name in by_label(await scrape(cluster[1]), *callees)
+        await cluster.sleep(6.0)
+
+        scraped = await scrape(cluster[1])
+
+        assert not by_label(scraped, *callees)
+        assert by_label(scraped, "orders_total") == {"n3/0": 1, "n4/0": 1, "overflow/0": 2}
+
+    run_cluster(scenario, 7, first=3)

@@ -107,7 +107,7 @@ def test_restarts_never_decrease_a_cluster_wide_counter() -> None:
     run_cluster(scenario, 4, seed=53)
 
 
-def test_a_reset_decreases_a_cluster_wide_counter() -> None:
+def test_a_reset_does_not_decrease_a_cluster_wide_counter() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         orders = Counter("orders", "Orders.", registry=cluster[0]._kernel.telemetry.metrics)
@@ -115,7 +115,7 @@ def test_a_reset_decreases_a_cluster_wide_counter() -> None:
         assert (await cluster[1].metrics.cluster("orders")).value == 7.0
         orders.reset()
         orders.inc(2)
-        assert (await cluster[1].metrics.cluster("orders")).value == 2.0
+        assert (await cluster[1].metrics.cluster("orders")).value == 9.0
 
     run_cluster(scenario, 2, seed=54)
 

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as read_plain
 
-from microos.metrics import Counter, Gauge, Histogram, Registry
+from microos.metrics import Counter, Distribution, Gauge, Histogram, Registry
 from microos.metrics._prometheus import (
     OPENMETRICS,
     PLAIN,
@@ -18,7 +18,13 @@ from microos.metrics._prometheus import (
     render_cluster,
     render_metrics,
 )
-from microos.metrics._reports import ClusterReport, InstanceMetrics, SeriesSet, from_families
+from microos.metrics._reports import (
+    ClusterReport,
+    InstanceMetrics,
+    SeriesSet,
+    from_families,
+    without_invalid,
+)
 from tests.servers.programs import program
 
 ODD = 'a "quoted" \\ text\nwith two lines, = {braces}'
@@ -123,3 +129,22 @@ def test_processes_that_disagree_do_not_break_the_exposition() -> None:
     assert labels["depth_total"] == {"instance": "shop/2", "service": "shop"}
     assert [each.value for each in samples if each.name == "microos_instance_up"] == [1, 1, 1]
     assert labels["_0___x"].keys() == {"_1_a", "exported__1_a", "exported___name__", "instance"}
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "key", "value"),
+    [
+        ("took", "histogram", ("_bucket", (("le", "1"),)), Distribution()),  # Two `le` labels.
+        ("microos_instance", "gauge", ("_up", ()), 0.0),
+        ("microos.instance.up", "gauge", ("", ()), 0.0),
+    ],
+)
+def test_an_untrusted_client_can_neither_break_nor_forge_samples(
+    name: str, kind: Any, key: Any, value: Any
+) -> None:
+    hostile = SeriesSet(name, kind, "Hostile.", {key: value}, is_cumulative=False)
+    instance = InstanceMetrics("client/0", "", without_invalid({hostile.key: hostile}))
+
+    text = render_cluster(ClusterReport([instance], (), has_ledger=True))
+
+    assert "client/0" not in text
