@@ -111,7 +111,7 @@ def _with_advice(finding: Finding, note: str) -> Finding:
 
 
 def _cut_off_hint(names: list[str], snapshot: ClusterSnapshot) -> str:
-    """Return a hint if a host doesn't respond, since an isolated node looks just like a dead one."""
+    """Return a hint if a host doesn't respond, because an isolated node also looks dead."""
     addresses = {
         f"{path.name} at {path.address}"
         for report in snapshot.reachability.values()

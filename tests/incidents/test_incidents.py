@@ -170,7 +170,14 @@ def test_nothing_fires_on_a_healthy_cluster_or_in_a_rolling_restart(on_call: OnC
     on_call.wait_for_all_clear()
     on_call.screenshot("healthy")
     assert on_call.prometheus.alerts(since=since) == set()
-    assert on_call.prometheus.alerts('alertname="MicroosSlowInstance"', since) == set()
+
+    page = on_call.page
+    page.evaluate("location.hash = '#/services/stock'")
+    attempts = page.locator("table:has(th:has-text('Failed attempts')) td:last-child")
+    expect(attempts.filter(has_text=re.compile("[1-9]")).first).to_be_visible()
+    expect(attempts.and_(page.locator(".error, .warn"))).to_have_count(0)
+    on_call.screenshot("retried")
+    page.get_by_role("link", name="Overview").first.click()
 
 
 def test_incidents_are_reported_explained_and_resolved(on_call: OnCall) -> None:
@@ -274,8 +281,10 @@ def test_a_lost_quorum_is_reported_explained_and_resolved(on_call: OnCall) -> No
     since = time.time()
 
     with on_call.during(incident):
-        fired = on_call.prometheus.alerts('alertstate="firing",severity="critical"', since)
+        fired = on_call.prometheus.alerts(since=since)
         on_call.wait(lambda: critical(on_call.shop.doctor()) == ["no_leader"], "it is the only one")
     on_call.wait(lambda: incident.firing not in on_call.prometheus.alerts(), "the alert resolves")
 
-    assert fired == {incident.firing}
+    # Most replicas of the bucket that orders writes to are gone too, which is only a warning.
+    warnings = {f"{name} orders" for name in ("error_rate", "open_circuit", "MicroosSlowInstance")}
+    assert fired - warnings == {incident.firing}
