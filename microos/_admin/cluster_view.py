@@ -76,6 +76,9 @@ class TrafficSummary:
             service = service_of(name) if kind == "rpc" else ""
             return service if service and not is_internal(service) else None
 
+        def server(caller: str, kind: str, name: str) -> str | None:
+            return name.partition(" ")[0] if kind == "http" else callee(kind, name)
+
         def edge(caller: str, kind: str, name: str) -> tuple[str, str] | None:
             service = callee(kind, name)
             return (caller, service) if service else None
@@ -89,7 +92,9 @@ class TrafficSummary:
         self.reports = reports
         self.idle = traffic.empty_series()
         self.kinds = {kind: traffic.of_kind(kind) for kind in ("rpc", "kv", "commit")}
-        self.services = traffic.group_by(lambda node, kind, name: callee(kind, name))
+        self.services = traffic.group_by(server)
+        self.routes = traffic.group_by(lambda node, kind, name: name if kind == "http" else None)
+        """The HTTP requests, keyed by `APPLICATION METHOD ROUTE`."""
         self.endpoints = traffic.group_by(
             lambda node, kind, name: name if callee(kind, name) else None
         )
@@ -107,12 +112,12 @@ class TrafficSummary:
         ]
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
         groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
-        for series in (series for group in groups for series in group.values()):
+        for series in (series for group in (*groups, self.routes) for series in group.values()):
             # Precompute the cached total in this worker thread, to avoid blocking the event loop.
             _ = series.total
 
     def of_service(self, name: str) -> CallSeries:
-        """Return the calls to a service, as measured by its callers."""
+        """Return the calls to a service and the HTTP requests that it served."""
         return self.services.get(name, self.idle)
 
 

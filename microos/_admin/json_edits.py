@@ -95,12 +95,41 @@ def _merge(stored: Any, edited: Any) -> Any:
 
 
 def _merge_fields(stored: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
-    merged = {key: _merge(stored.get(key), item) for key, item in edited.items()}
+    origins = stored | _renamed({key: stored[key] for key in stored if key != UNSET}, edited)
+    merged = {key: _merge(origins.get(key), item) for key, item in edited.items()}
     unset = stored.get(UNSET)
     if isinstance(unset, dict):
         untouched = (key for key in unset if key in merged and merged[key] is stored.get(key))
         merged[UNSET] = {key: unset[key] for key in untouched}
     return merged
+
+
+def _renamed(stored: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
+    """Return the stored value of each key that was renamed in place, under its new name.
+
+    Secrets aren't carried over, because a ciphertext is bound to its path.
+    """
+
+    def unmatched(keys: dict[str, Any], others: dict[str, Any]) -> dict[tuple[int, int], str]:
+        found, common, run = {}, 0, 0
+        for key in keys:
+            if key in others:
+                common, run = common + 1, 0
+            else:
+                found[common, run] = key
+                run += 1
+        return found
+
+    removed, renamed = unmatched(stored, edited), {}
+    for position, key in unmatched(edited, stored).items():
+        if position in removed:
+            value = stored[removed[position]]
+            is_related = isinstance(edited[key], dict) or _displayed_json(value) == json_text(
+                edited[key]
+            )
+            if is_related and not may_contain_secrets(encode_in_order(value)):
+                renamed[key] = value
+    return renamed
 
 
 def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
@@ -119,10 +148,11 @@ def _merge_pairs(stored: list[Any], edited: dict[str, Any]) -> list[Any]:
                 return _stored_form(type(example)(shown))
         return _merge(example, shown)
 
+    renamed = _renamed({key: value for key, (_, value) in pairs.items()}, edited)
     return [
         [pairs[key][0], _merge(pairs[key][1], item)]
         if key in pairs
-        else [new_key(key), _stored_form(item)]
+        else [new_key(key), _merge(renamed.get(key), item)]
         for key, item in edited.items()
     ]
 

@@ -10,6 +10,7 @@ from microos._cluster.diagnostics import InternalError
 from microos._cluster.local_node import LocalNode
 from microos._cluster.statistics import QueueStatistics
 from microos._cluster.tasks import NodeTasks
+from microos._telemetry.durations import SpanDurations
 from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span_recorder import SpanRecorder
 
@@ -30,6 +31,12 @@ class NodeTelemetry:
         self.cluster_collectors: dict[str, ClusterCollector] = {}
         self.recorder = SpanRecorder(
             runtime.clock.timer, runtime.clock.wall, runtime.random("trace"), local.settings.trace
+        )
+        self.recorder.requests = SpanDurations(
+            self.metrics,
+            "microos_http_duration_seconds",
+            "Latency of the HTTP requests that this process served.",
+            "route",
         )
 
     def emit(self, source: str, diagnostic: object) -> None:

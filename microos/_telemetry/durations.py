@@ -27,6 +27,9 @@ from microos.errors import RejectedError
 
 OK, REJECTED, FAILED = "ok", "rejected", "failed"
 
+CLIENT_ERROR, SERVER_ERROR = 400, 500
+"""The lowest HTTP status codes of a rejection and of a failure."""
+
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
 
@@ -99,6 +102,12 @@ class SpanDurations(Histogram):
             with self._locked(0.0) as is_locked:
                 if is_locked:
                     self._merge(key, buffer)
+
+    def add_response(self, route: str, status: int, duration: float) -> None:
+        """Record the duration of an HTTP request. Its `error` label is the status code."""
+        outcome = FAILED if status >= SERVER_ERROR else REJECTED
+        key = route if status < CLIENT_ERROR else _ErrorKey(route, outcome, str(status))
+        self._add_buffer(key).append(duration)  # The next history sample merges it.
 
     def _add_buffer(self, key: _BufferKey) -> list[float]:
         if len(self._buffers) > 2 * SERIES_MAX:

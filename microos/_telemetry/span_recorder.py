@@ -37,6 +37,7 @@ import msgspec
 from microos._base import limits
 from microos._base.exceptions import redact_pydantic_input, unwrap_group
 from microos._base.types import RandomSource
+from microos._telemetry.durations import SERVER_ERROR, SpanDurations
 from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import CANCELLED, Span, SpanEvent
 from microos._telemetry.trace_context import (
@@ -70,9 +71,6 @@ NON_REQUEST_KINDS = {INTERNAL, "commit"}
 
 SERVER = "server"
 """The span kind for incoming HTTP requests (`trace/_web.py`)."""
-
-SERVER_ERROR = 500
-"""HTTP responses with this status code or a higher one are failures."""
 
 BURST = 10
 """The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
@@ -262,6 +260,8 @@ class OpenSpan(msgspec.Struct, eq=False, gc=False):
     def _set_error(self, error: BaseException) -> None:
         """Record the span's exception. If it is a failure, retain the trace and the traceback."""
         text, is_failure = _describe(error)
+        # Even a rejection becomes a 500 response if the web application doesn't handle it.
+        is_failure |= self._kind == SERVER and text != CANCELLED
         if self._is_failure and not is_failure:
             return
         self.error = text
@@ -359,6 +359,8 @@ class SpanRecorder:
         """The node's name."""
         self.service = ""
         """The node's first service, to which all spans except handler spans are attributed."""
+        self.requests: SpanDurations | None = None
+        """The node's histogram of incoming HTTP requests (`trace/_web.py`)."""
         self.new: list[OpenSpan] = []
         """The block that finished spans are currently appended to."""
         self._blocks: deque[Block] = deque(maxlen=limits.SPANS_MAX // BLOCK_SIZE - 1)

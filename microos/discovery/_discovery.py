@@ -350,6 +350,9 @@ class Discovery(Handle):
                 reason="count",
             )
         self._publish(own)
+        recorder = self._kernel.telemetry.recorder
+        if port and not host and not recorder.service:  # The application's own HTTP server.
+            recorder.service = service
 
     def withdraw(self, service: str) -> None:
         """Deregister one of this node's services. Unknown service names are ignored.

@@ -45,7 +45,7 @@ from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
-from microos._telemetry.span_recorder import internal_work
+from microos._telemetry.span_recorder import current_span, internal_work
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -199,12 +199,24 @@ def create_app(node: Any = None) -> Starlette:
                 middleware=[Middleware(GZipMiddleware)],
             ),
         ],
+        middleware=[Middleware(_hide_from_application_telemetry)],
         exception_handlers={
             HTTPException: _handle_routing_error,
             # Without a handler, the server would log a traceback for every abandoned request.
             ClientDisconnect: lambda request, error: Response(status_code=400),
         },
     )
+
+
+def _hide_from_application_telemetry(app: ASGIApp) -> ASGIApp:
+    """Keep probes and scrapes out of the traces and the error rate of a mounting application."""
+
+    async def hidden(scope: Scope, receive: Receive, send: Send) -> None:
+        is_traced = scope.get("method") == "GET" and current_span() is not None
+        with internal_work() if is_traced else nullcontext():
+            await app(scope, receive, send)
+
+    return hidden
 
 
 def _handle_of_node(proxy: Any) -> Node:

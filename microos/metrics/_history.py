@@ -44,6 +44,7 @@ from microos.metrics._traffic import (
     HistoryPoint,
     NodeTraffic,
     TrafficHistory,
+    application_of,
     current_callees,
     decode_batches,
     decode_point,
@@ -161,8 +162,8 @@ class History(Handle):
         self._clock = kernel.runtime.clock
         self._statistics = statistics
         self._points = PointStore()
-        self._names: dict[str, None] = {}
-        """The names of the outgoing endpoints that are tracked individually."""
+        self._names: dict[str, set[str]] = {"rpc": set(), "http": set()}
+        """The outgoing endpoints and the HTTP routes that are tracked individually."""
         self._services = services
         """Returns the names of this node's services."""
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
@@ -297,10 +298,13 @@ class History(Handle):
         """Return the name under which calls are counted."""
         if kind == "handler":
             return service_of(name)
-        if kind == "rpc" and name not in self._names:
-            if len(self._names) >= NAMES_MAX:
-                return OVERFLOW
-            self._names[name] = None
+        if kind in ("rpc", "http") and name not in (names := self._names[kind]):
+            if len(names) >= NAMES_MAX:
+                name = OVERFLOW
+            names.add(name)
+        if kind == "http":
+            service = self._kernel.telemetry.recorder.service
+            return f"{service or application_of(self._kernel.name)} {name}"
         return name
 
     async def _handle_request(self, call: IncomingCall) -> bytes:

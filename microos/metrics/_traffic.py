@@ -40,8 +40,8 @@ LENGTHS = tuple(period // POINTS for period in PERIODS)
 Each interval is a multiple of the previous one.
 """
 
-ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "kv", "commit")
-"""The kinds of call that are measured by the caller, and kept after it exits (`_archive.py`)."""
+ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "http", "kv", "commit")
+"""The kinds of call that are kept after the process that measured them exits (`_archive.py`)."""
 
 BATCH_AGE_MAX = 300
 """Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
@@ -51,7 +51,7 @@ CALLEE_TTL = 300.0
 
 K = TypeVar("K", bound=Hashable)
 
-CallKind = Literal["rpc", "attempt", "handler", "kv", "commit"]
+CallKind = Literal["rpc", "attempt", "handler", "http", "kv", "commit"]
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Name = Annotated[str, msgspec.Meta(max_length=1024)]
@@ -88,6 +88,7 @@ class HistoryPoint(msgspec.Struct, array_like=True):
     | `rpc` | the endpoint that this node called |
     | `attempt` | `SERVICE@NODE`, the instance that this node sent an attempt to |
     | `handler` | the local service that handled the call |
+    | `http` | `APPLICATION METHOD ROUTE`, for a request that this process served |
     | `kv`, `commit` | empty; these cover KV store operations, and config and lock changes |
     """
     cpu: float = 0.0
@@ -133,7 +134,7 @@ class CallerBatches(msgspec.Struct, frozen=True, array_like=True):
     @property
     def caller(self) -> str:
         """The name that calls are attributed to, which workers and their successors share."""
-        return self.service or re.sub(r"(-[0-9a-f]{8}){1,2}$", "", self.node)
+        return self.service or application_of(self.node)
 
     def attributed(
         self, client: GossipMember, may_announce: Callable[[NodeId, str], bool]
@@ -238,6 +239,11 @@ class CallSeries:
     def error_rate(self) -> float | None:
         """The fraction of calls that failed, from 0 to 1."""
         return _ratio(self.total.errors, self.total.count)
+
+    @property
+    def rejection_rate(self) -> float | None:
+        """The fraction of calls that were rejected, from 0 to 1."""
+        return _ratio(self.total.rejections, self.total.count)
 
     def quantile(self, fraction: float) -> float | None:
         """Return a latency quantile over the whole period, in milliseconds."""
@@ -396,6 +402,11 @@ def current_callees(members: Iterable[GossipMember], now: float) -> set[str]:
 def start_of(time: float, length: int) -> int:
     """Round `time` down to the start of its `length`-second interval."""
     return int(time // length) * length
+
+
+def application_of(node_name: str) -> str:
+    """Return a node's name without the suffix that tells workers apart."""
+    return re.sub(r"(-[0-9a-f]{8}){1,2}$", "", node_name)
 
 
 def service_of(endpoint: str) -> str:

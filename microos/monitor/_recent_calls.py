@@ -33,12 +33,15 @@ class RecentCalls(msgspec.Struct, frozen=True):
     """The calls to each endpoint, each counted once by its final outcome."""
     instances: Mapping[str, Series] = {}
     """The attempts sent to each instance, keyed by `SERVICE@NODE`."""
+    routes: Mapping[str, Series] = {}
+    """The HTTP requests, as measured by their servers, keyed by `APPLICATION METHOD ROUTE`."""
 
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
     """Merge the nodes' data points. The older ones are only decoded to date a failure."""
     calls = _merge(history, int(WINDOW_MAX / LENGTHS[0]))
-    has_errors = any(point.errors for each in calls.endpoints.values() for point in each.values())
+    series = (*calls.endpoints.values(), *calls.routes.values())
+    has_errors = any(point.errors for each in series for point in each.values())
     if has_errors and any(node.archive for node in history.nodes.values()):
         # The archive has the older calls already merged, which is far cheaper with many nodes.
         after = history.time - WINDOW_MAX - LENGTHS[0]
@@ -65,7 +68,7 @@ def _merge(history: TrafficHistory, points: int) -> RecentCalls:
             if not is_internal(name)
         }
 
-    return RecentCalls(of_kind("rpc"), of_kind("attempt"))
+    return RecentCalls(of_kind("rpc"), of_kind("attempt"), of_kind("http"))
 
 
 def latest(series: Series, now: float, enough: int) -> CallStatistics:

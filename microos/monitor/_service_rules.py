@@ -102,12 +102,16 @@ def _check_crashes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Judge each endpoint separately, so that a busy one can't hide a broken one."""
+    """Judge each endpoint and route separately, so that a busy one can't hide a broken one."""
     rate = snapshot.thresholds.error_rate
-    services: dict[str, dict[str, CallStatistics]] = {e.service: {} for e in snapshot.services}
-    for endpoint, series in sorted(snapshot.calls.endpoints.items()):
-        if (endpoints := services.get(service_of(endpoint))) is not None:
-            endpoints[endpoint] = latest(series, snapshot.time, CALLS_MIN)
+    registered = {each.service for each in snapshot.services}
+    history = {**snapshot.calls.endpoints, **snapshot.calls.routes}
+    services: dict[str, dict[str, CallStatistics]] = {}
+    for name, series in sorted(history.items()):
+        is_route = name in snapshot.calls.routes
+        service = name.partition(" ")[0] if is_route else service_of(name)
+        if is_route or service in registered:
+            services.setdefault(service, {})[name] = latest(series, snapshot.time, CALLS_MIN)
     failing = {
         service: names
         for service, endpoints in services.items()
@@ -122,19 +126,20 @@ def _check_error_rates(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem += f": the errors come from {format_names(names)}"
         else:
             problem = _describe_errors(calls, format_names(names))
-        traces = FindingLink("Failed traces", f"#/traces?errors=1&service={quote(service)}")
+        # A web application that hasn't announced a service has no page, and no spans by its name.
+        is_listed = service in registered
+        query = f"&service={quote(service)}" * is_listed
+        traces = FindingLink("Failed traces", f"#/traces?errors=1{query}")
+        command = "microos traces --failed" + f" --service {service}" * is_listed
         yield Finding(
             "error_rate",
             "critical" if calls.errors >= ERRORS_CRITICAL else "warning",
             "service",
             service,
             problem,
-            f"check the failed traces for the cause: `microos traces --failed --service {service}`",
-            min(
-                _since(snapshot.calls.endpoints[name], partial(_is_failing, rate=rate))
-                for name in names
-            ),
-            (traces, subject_link("service", service)),
+            f"check the failed traces for the cause: `{command}`",
+            min(_since(history[name], partial(_is_failing, rate=rate)) for name in names),
+            (traces, subject_link("service", service)) if is_listed else (traces,),
         )
 
 

@@ -5,17 +5,21 @@
     application = WsgiTracingMiddleware(application)       Django, in wsgi.py
 
 If a request has a `traceparent` header, its span is added to the trace that the header identifies.
+Each response is also counted by route and status, which gives the application an error rate.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from http import HTTPMethod
 from typing import Any
 
-from microos._telemetry.span_recorder import SERVER, SERVER_ERROR, OpenSpan, _current, span
+from microos._telemetry.durations import SERVER_ERROR
+from microos._telemetry.span_recorder import SERVER, OpenSpan, _current, span
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Any]]
@@ -58,10 +62,49 @@ def hide_from_server(
     return partial(hidden, receive), send_hidden
 
 
-def _start_span(method: str, path: str, parent: dict[str, str]) -> OpenSpan:
+@contextmanager
+def _request_span(
+    method: str, path: str, parent: dict[str, str], get_route: Callable[[], str | None]
+) -> Iterator[OpenSpan]:
+    """Record a request's span and count its response.
+
+    Args:
+        get_route: Returns the template that matched the path, such as `/orders/{id}`.
+    """
     found = span(f"{method} {path}", parent=parent, path=path[:PATH_MAX])
     found._kind = SERVER
-    return found
+    route = None
+    try:
+        with found:
+            try:
+                yield found
+            finally:
+                route = get_route() or _django_route(path)
+                if route is not None:
+                    found.name = f"{method} {route}"
+    finally:
+        requests, status = found._trace.recorder.requests, _status_of(found)
+        if requests is not None and status and found._kind == SERVER:
+            # Clients choose the method and the path, so neither may become a label unchecked.
+            label = f"{method if method in HTTPMethod.__members__ else '*'} {route or '*'}"
+            requests.add_response(label, status, found.duration)
+
+
+def _django_route(path: str) -> str | None:
+    """Resolve the path again, because Django doesn't expose the match outside of its request."""
+    if "django.urls" in sys.modules:
+        with suppress(Exception):  # No pattern matches, or Django is imported but not configured.
+            return f"/{sys.modules['django.urls'].resolve(path).route}"
+    return None
+
+
+def _status_of(found: OpenSpan) -> int:
+    """Return the status that a finished request counts as, or 0 if its client abandoned it."""
+    status = found._fields.get("status")
+    status = status if isinstance(status, int) else 0
+    if found._is_failure and not found.error.startswith("ClientDisconnect:"):
+        return max(status, SERVER_ERROR)
+    return status
 
 
 def _record_status(found: OpenSpan, status: int) -> None:
@@ -121,14 +164,11 @@ class AsgiTracingMiddleware:
                 _record_status(found, message["status"])
             await send(message)
 
-        with _start_span(method, scope["path"], parent) as found:
-            try:
-                await self._app(scope, receive, send_traced)
-            finally:
-                # FastAPI stores the matched route template, such as /orders/{id}, in the scope.
-                route = getattr(scope.get("route"), "path", None)
-                if route is not None:
-                    found.name = f"{method} {route}"
+        def get_route() -> str | None:
+            return getattr(scope.get("route"), "path", None)
+
+        with _request_span(method, scope["path"], parent, get_route) as found:
+            await self._app(scope, receive, send_traced)
 
 
 class WsgiTracingMiddleware:
@@ -156,10 +196,16 @@ class WsgiTracingMiddleware:
         """Handle a request inside a span."""
         sent = {name: environment.get(f"HTTP_{name.upper().replace('-', '_')}") for name in HEADERS}
         parent = {name: value for name, value in sent.items() if value is not None}
+        route = None
 
         def start_traced(status: str, *arguments: Any) -> Any:
+            nonlocal route
+            # Flask removes its request from the environment before it returns.
+            rule = getattr(environment.get("werkzeug.request"), "url_rule", None)
+            route = getattr(rule, "rule", None)
             _record_status(found, int(status.split()[0]))
             return start_response(status, *arguments)
 
-        with _start_span(environment["REQUEST_METHOD"], environment["PATH_INFO"], parent) as found:
+        method, path = environment["REQUEST_METHOD"], environment["PATH_INFO"]
+        with _request_span(method, path, parent, lambda: route) as found:
             return self._app(environment, start_traced)

@@ -158,6 +158,24 @@ def test_failing_and_slow_calls_are_found_and_cleared(settings: Settings) -> Non
     shop.run(scenario, settings)
 
 
+def test_server_errors_of_a_web_application_are_found_and_client_errors_are_not() -> None:
+    shop = Shop()
+
+    async def scenario(cluster: Cluster) -> None:
+        cluster[CALLER].discovery.announce("web", port=8000)
+        requests = cluster[CALLER]._kernel.telemetry.recorder.requests
+        assert requests is not None
+        requests.add_response("GET /missing", 404, 0.01)
+        await shop.expect_silence(5.0)
+
+        requests.add_response("GET /orders", 500, 0.01)
+        [found] = await shop.expect("error_rate")
+        assert found.subject == "web" and "GET /orders" in found.problem
+        await shop.expect(within=62.0)
+
+    shop.run(scenario, SETTINGS)
+
+
 def test_a_stuck_consumer_is_reported_but_one_that_is_catching_up_is_not() -> None:
     shop = Shop(handler_time=1000.0)
 

@@ -91,6 +91,10 @@ def test_a_client_stores_its_own_spans_but_cannot_speak_for_others() -> None:
         await cluster.sleep(4.0)
         theirs, own = [await member.trace._bucket.get(id) or [] for id in ids]
         assert [(each.node, each.service) for each in own] == [(web.name, "web")]
+        found = await reader.trace.search(text="KeyError", failed=True)
+        assert {each.id for each in found.traces} == {*ids}
+        with pytest.raises(UnauthorizedError):
+            await web.trace.search(text="KeyError")
 
         forged = [
             replace(theirs[0], id=f"{number:016x}", service="payments", time=0.0)

@@ -56,6 +56,11 @@ def test_unedited_fields_and_secrets_are_stored_byte_for_byte() -> None:
         ({1: b"a"}, "}", ',"2":0}', {1: b"a", 2: 0}),
         ({DAY: 1}, "01-01", "02-02", {LATER: 1}),
         ({"a": 1}, '"a"', '"$microos.set"', {"$microos.set": 1}),
+        ({"a": math.inf, "n": 1}, '"a"', '"b"', {"b": math.inf, "n": 1}),
+        ({"a": {"d": DAY, "n": 1}}, '"a":{', '"b":{"m":2,', {"b": {"m": 2, "d": DAY, "n": 1}}),
+        ({1: [b"a", math.inf]}, '"1"', '"2"', {2: [b"a", math.inf]}),
+        ({"a": math.inf, "n": 1}, '"a":null,"n":1', '"n":1,"b":null', {"n": 1, "b": None}),
+        ({"a": b"a"}, '"a":"YQ=="', '"b":"text"', {"b": "text"}),
         ([b"a", DAY], '"YQ==","2026-01-01"', '"2026-01-01","YQ=="', [DAY, b"a"]),
         ([math.nan, None], "]", ",1]", [math.nan, None, 1]),
         (
@@ -69,6 +74,10 @@ def test_unedited_fields_and_secrets_are_stored_byte_for_byte() -> None:
 )
 def test_an_edit_keeps_the_types_around_it(before: Any, old: str, new: str, after: Any) -> None:
     assert edited(_stored_form(before), old, new) == msgspec.msgpack.encode(_stored_form(after))
+
+
+def test_a_secret_does_not_follow_a_renamed_key() -> None:
+    assert b"ciphertext" not in edited({"db": {"key": {FIELD: b"ciphertext"}}}, '"db"', '"public"')
 
 
 def test_a_map_with_indistinguishable_keys_cannot_be_edited() -> None:

@@ -55,7 +55,7 @@ def refund(total: int) -> None:
 STATISTICS = {"rate", "error_rate", "p50_ms", "p99_ms"}
 HISTORIES = {"rate_history", "error_rate_history"}
 SERVICE = {
-    *("name", "health", "versions", "instances", "instances_up", "down_since"),
+    *("name", "health", "versions", "instances", "instances_up", "down_since", "rejection_rate"),
     *(STATISTICS | HISTORIES),
 }
 

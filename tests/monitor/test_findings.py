@@ -382,6 +382,14 @@ def test_error_rates_are_judged_by_endpoint_and_over_a_window_that_suits_the_tra
     assert problems(endpoints={"shop.price": calls(*[0.01] * 1000, errors=9)}) == []
 
 
+def test_a_failing_route_is_reported_even_if_its_application_is_not_a_service() -> None:
+    busy, broken = calls(*[0.01] * 1000), calls(*[0.01] * 5, errors=5)
+
+    assert problems(routes={"site GET /": busy, "site GET /a.csv": broken}) == [
+        "critical: 5 of the last 5 calls to site GET /a.csv failed"
+    ]
+
+
 @pytest.mark.parametrize(
     ("own", "siblings", "is_slow"),
     [

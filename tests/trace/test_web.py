@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from math import inf
 
@@ -10,7 +12,9 @@ from fastapi import FastAPI, HTTPException, Request
 from flask import Flask
 from starlette.testclient import TestClient
 
-from microos import trace
+from microos import RejectedError, http, trace
+from microos._telemetry.durations import SpanDurations
+from microos._telemetry.metric_registry import Registry
 from microos._telemetry.span import TraceQuery
 from microos._telemetry.span_recorder import SpanRecorder, internal_work, recorders
 from microos.trace._search import TraceIndex, propose
@@ -88,9 +92,9 @@ def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:
     assert client.get("/orders/7", headers=PARENT).text == "12" * 16
     assert client.get("/orders/0", headers=PARENT).status_code == 500
     assert recorded(recorder) == [
-        ("GET /orders/7", "", {"path": "/orders/7", "status": 200}),
+        ("GET /orders/<int:id>", "", {"path": "/orders/7", "status": 200}),
         (
-            "GET /orders/0",
+            "GET /orders/<int:id>",
             "ZeroDivisionError: division by zero",
             {"path": "/orders/0", "status": 500},
         ),
@@ -115,6 +119,61 @@ def test_exceptions_that_fastapi_handles_fail_a_span_only_with_a_5xx(
 
     found = [(s.failed, "in respond\n" in s.traceback) for s in recorder.read(["12" * 16])]
     assert found == [(False, False)] * 2 + [(True, True)] * 2
+
+
+def test_responses_are_counted_by_route_and_status(recorder: SpanRecorder) -> None:
+    recorder.requests = SpanDurations(Registry(), "requests", "Requests.", "route")
+    app = FastAPI()
+    app.add_middleware(AsgiTracingMiddleware)
+    app.mount("/microos", http.create_app())
+
+    @app.get("/orders/{status}")
+    async def respond(status: int) -> None:
+        if status != 200:
+            raise HTTPException(status) if status else RejectedError("out of stock")
+
+    client = TestClient(app, raise_server_exceptions=False)
+    for status in (200, 200, 409, 503):
+        client.get(f"/orders/{status}")
+    assert client.get("/orders/0", headers=PARENT).status_code == 500
+    assert client.get("/microos/health/ready").status_code == 503
+    client.request("INVENTED", "/unknown")
+
+    assert {labels: found.count for labels, found in recorder.requests.take().items()} == {
+        ("GET /orders/{status}", "ok", ""): 2,
+        ("GET /orders/{status}", "rejected", "409"): 1,
+        ("GET /orders/{status}", "failed", "503"): 1,
+        ("GET /orders/{status}", "failed", "500"): 1,
+        ("* *", "rejected", "404"): 1,
+    }
+    assert [span.failed for span in recorder.read(["12" * 16])] == [True]
+
+
+DJANGO_PROJECT = """
+from wsgiref.util import setup_testing_defaults
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.urls import path
+from microos._telemetry.span_recorder import _without_node as recorder
+from microos.trace import WsgiTracingMiddleware
+
+settings.configure(ROOT_URLCONF="__main__", ALLOWED_HOSTS=["*"])
+urlpatterns = [path("orders/<int:id>", lambda request, id: 1 / id)]
+environment = {"PATH_INFO": "/orders/0"}
+setup_testing_defaults(environment)
+WsgiTracingMiddleware(get_wsgi_application())(environment, lambda *_: None)
+[span] = recorder.read(recorder.trace_ids())
+print(span.name, span.traceback)
+"""
+
+
+@pytest.mark.slow
+def test_a_django_span_has_the_route_and_the_traceback() -> None:
+    # Django's settings are global, so it gets its own process.
+    output = subprocess.check_output([sys.executable, "-c", DJANGO_PROJECT], text=True)
+
+    assert output.startswith("GET /orders/<int:id> Traceback")
+    assert "ZeroDivisionError" in output
 
 
 def test_repeated_headers_are_combined(recorder: SpanRecorder) -> None:

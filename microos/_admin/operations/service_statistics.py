@@ -28,6 +28,7 @@ from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.metrics._traffic import CallSeries
     from microos.monitor._checks import CheckResult
 
 TOPICS_TIMEOUT = 2.0
@@ -67,6 +68,7 @@ class ServiceMap(Struct):
 async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[TopicFlow], str]:
     """Return the subscribed topics that the caller may read, and why they are incomplete."""
     from microos.event._topic import may_see
+    from microos.metrics._traffic import application_of
 
     events, topics = cluster.node.event, dict[str, TopicFlow]()
     if not caller.access.has_scope("event.search", "microos:event:read"):
@@ -77,6 +79,11 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
             subscribers = topics.setdefault(pattern, TopicFlow(pattern)).subscribers
             if subscriber not in subscribers:
                 subscribers.append(subscriber)
+
+    def publisher(origin: str) -> str:
+        """Name a publisher like a caller, so that an application's workers share one box."""
+        served = cluster.served.get(origin, ())
+        return served[0].service if len(served) == 1 else application_of(origin)
 
     for name, instances in cluster.services.items():
         for each in (each for instance in instances for each in instance.subscriptions):
@@ -93,7 +100,7 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
                 add(group.patterns, TopicSubscriber(group.service, group.name, group.lag, health))
             for topic in topics.values():
                 found = await events.search(topic.name, since=since, limit=32, reverse=True)
-                topic.publishers = sorted({event.origin for event in found})
+                topic.publishers = sorted({publisher(event.origin) for event in found})
             return [*topics.values()], ""
     except MicroosError as error:
         problem = str(error)
@@ -112,8 +119,8 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
         ends += [*topic.publishers, *(each.service for each in topic.subscribers)]
     for name in dict.fromkeys([*cluster.services, *ends]):
         instances = len(cluster.services.get(name, ()))
-        health: HealthLevel = "error" if name in traffic.services else "ok"
-        if name in cluster.services:
+        health = worst_level(map(level_of, cluster.findings_about(name)))
+        if name in cluster.services or any(edge.to == name for edge in traffic.edges):
             health = cluster.health(name)
         entries.append(
             ServiceMapEntry(*rates_of(traffic.of_service(name)), name, health, instances)
@@ -124,7 +131,14 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
 class CallHistory(CallRates):
     rate_history: list[float | None]
     error_rate_history: list[float | None]
+    rejection_rate: float | None
+    """The fraction of calls that were rejected, which `error_rate` doesn't include."""
     name: str
+
+
+def _history_of(calls: CallSeries) -> tuple[Any, Any, Any, Any, Any, Any, Any]:
+    """Return the values of the `CallHistory` fields, apart from the name."""
+    return *rates_of(calls), calls.rates(), calls.error_rates(), calls.rejection_rate
 
 
 class ServiceTraffic(CallHistory):
@@ -155,9 +169,7 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
     others = sum(count for version, count in counts.items() if version not in split)
     rest = 1.0 - sum(share for version, share in split.items() if version in counts)
     return ServiceTraffic(
-        *rates_of(calls),
-        calls.rates(),
-        calls.error_rates(),
+        *_history_of(calls),
         name=name,
         health=cluster.health(name),
         versions={v: split[v] if v in split else rest * counts[v] / others for v in counts},
@@ -196,6 +208,8 @@ class EndpointTraffic(CallHistory):
 class ServiceDetail(ServiceTraffic):
     instances: list[InstanceTraffic]  # type: ignore[assignment]
     endpoints: list[EndpointTraffic]
+    routes: list[CallHistory]
+    """The HTTP routes that received requests, as measured by the tracing middleware."""
     callers: list[CallEdge]
     dependencies: list[CallEdge]
     latency: dict[str, list[float | None]]
@@ -247,9 +261,7 @@ async def describe(
         about = schema.get("idempotent") is True, str(schema.get("description", ""))
         endpoints.append(
             EndpointTraffic(
-                *rates_of(calls),
-                calls.rates(),
-                calls.error_rates(),
+                *_history_of(calls),
                 function,
                 *signature_of(schema),
                 *about,
@@ -260,6 +272,11 @@ async def describe(
         _traffic_of(cluster, name),
         instances=instances,
         endpoints=endpoints,
+        routes=[
+            CallHistory(*_history_of(calls), route.partition(" ")[2])
+            for route, calls in sorted(traffic.routes.items())
+            if route.startswith(f"{name} ")
+        ],
         callers=[edge for edge in traffic.edges if edge.to == name],
         dependencies=[edge for edge in traffic.edges if edge.source == name],
         latency={

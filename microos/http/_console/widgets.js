@@ -47,10 +47,14 @@ const ICONS = {
 
 // The details and the remedy of an alert. Commands in them are enclosed in backticks.
 export function AlertText({ text, advice }) {
+  // Browsers would break a command between the hyphens of an option.
+  const renderWord = (word) => html`
+    <span class=${word.startsWith("-") ? "nowrap" : ""}>${word}</span>
+  `;
   const renderPart = (part, i) =>
     i % 2
       ? html`
-          <code>${part}</code>
+          <code>${part.split(/( )/).map(renderWord)}</code>
         `
       : html`
           <span>${part}</span>

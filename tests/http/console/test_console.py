@@ -555,6 +555,7 @@ SERVICES = [
         **STATISTICS,
         "rate_history": HISTORY,
         "error_rate_history": HISTORY,
+        "rejection_rate": 0.125,
     }
     for i in range(50)
 ]

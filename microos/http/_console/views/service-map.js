@@ -179,8 +179,9 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
     const names = subscribers.map((each) => each.group || each.service);
     label = `Topic ${topic}, consumed by ${names.join(", ")}`;
   }
-  const room = Math.floor((width - 14) / 6.6); // Characters
-  const title = topic?.length > room ? `${topic.slice(0, room - 1)}…` : (topic ?? name);
+  const room = Math.floor((width - 14) / 7.4); // Characters
+  const fullTitle = topic ?? name;
+  const title = fullTitle.length > room ? `${fullTitle.slice(0, room - 1)}…` : fullTitle;
   return html`
     <a
       href=${href}
@@ -191,6 +192,7 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
       onFocus=${() => onActive(name)}
       onBlur=${() => onActive(null)}
     >
+      <title>${fullTitle}</title>
       <rect class="box" x=${x} y=${y} width=${width} height=${BOX_HEIGHT} rx=${topic ? 14 : 4} />
       <text x=${x + 10} y=${y + 19} font-weight="600">${title}</text>
       <text class="s" x=${x + 10} y=${y + 35}>${details}</text>

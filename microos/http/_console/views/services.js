@@ -19,6 +19,9 @@ function CallStatsHeaders() {
     <th class="n">Calls</th>
     <th class="n mid">Median</th>
     <th class="n mid">p99</th>
+    <th class="n wide" title="Business errors and 4xx responses, which aren't failures">
+      Rejected
+    </th>
     <th class="n">Error rate</th>
   `;
 }
@@ -34,6 +37,7 @@ function CallStatsCells({ stats }) {
     </td>
     <td class="n mid">${formatMs(stats.p50_ms)}</td>
     <td class="n mid ${stats.p99_ms > SLOW_P99_MS ? "error" : ""}">${formatMs(stats.p99_ms)}</td>
+    <td class="n wide">${formatPercent(stats.rejection_rate)}</td>
     <td class="n">
       <span class="row" style="justify-content:flex-end">
         <${Sparkline}
@@ -226,7 +230,32 @@ function Connections({ service: { callers, dependencies } }) {
   `;
 }
 
+function Routes({ routes }) {
+  if (!routes.length) return null;
+  const renderRoute = (route) => html`
+    <tr key=${route.name}>
+      <td class="mono strong break">${route.name}</td>
+      <${CallStatsCells} stats=${route} />
+    </tr>
+  `;
+  return html`
+    <section class="sec">
+      <h2>HTTP routes</h2>
+      <table>
+        <thead>
+          <tr>
+            <th>Route</th>
+            <${CallStatsHeaders} />
+          </tr>
+        </thead>
+        <tbody>${routes.toSorted((a, b) => b.error_rate - a.error_rate).map(renderRoute)}</tbody>
+      </table>
+    </section>
+  `;
+}
+
 function Endpoints({ endpoints, onTry }) {
+  if (!endpoints.length) return null;
   const idempotent = html`
     <span
       class="dim mid"
@@ -348,6 +377,7 @@ function ServiceDetail({ name }) {
   `;
   const renderRunning = (service) => html`
     <${Endpoints} endpoints=${service.endpoints} onTry=${setEndpoint} />
+    <${Routes} routes=${service.routes} />
     <${Instances}
       instances=${service.instances}
       alerts=${service.alerts}

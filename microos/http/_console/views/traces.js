@@ -39,11 +39,14 @@ const STATUS_NOTES = {
 
 // Adds the fields that the view shows to a span, or to the summary of a trace.
 function withDisplayFields(span) {
-  const dot = span.name.lastIndexOf(".");
+  // A name with a space, such as "GET /logo.png", isn't an endpoint.
+  const dot = span.name.includes(" ") ? -1 : span.name.lastIndexOf(".");
+  const service = span.name.slice(0, Math.max(0, dot)) || span.service || span.node;
   return {
     ...span,
-    service: span.name.slice(0, Math.max(0, dot)) || span.service || span.node,
+    service,
     endpoint: span.name.slice(dot + 1),
+    title: dot < 0 ? `${service} ${span.name}` : span.name,
     time: Math.floor(1000 * span.time),
     duration_ms: 1000 * span.duration,
   };
@@ -84,9 +87,9 @@ function TracePlot({ traces }) {
       </text>
     `,
   );
-  const renderDot = ({ id, service, endpoint, time, duration_ms, status }) => html`
+  const renderDot = ({ id, title, time, duration_ms, status }) => html`
     <a key=${id} tabindex="-1" href="#/traces/${id}" class=${LOOKS[status]}>
-      <title>${service}.${endpoint} ${formatMs(duration_ms)}</title>
+      <title>${title} ${formatMs(duration_ms)}</title>
       <circle cx=${x((time - from) / range)} cy=${y(duration_ms)} r=${LOOKS[status] ? 4 : 3} />
     </a>
   `;
@@ -169,8 +172,10 @@ function TraceRow({ trace }) {
   return html`
     <tr class="go">
       <td class="dim nowrap">${formatTime(trace.time)}</td>
-      <td><a class="cover" href="#/traces/${trace.id}">${trace.service}.${trace.endpoint}</a></td>
-      <td class="mid soft">${trace.services?.slice(1).join(", ")}</td>
+      <td><a class="cover" href="#/traces/${trace.id}">${trace.title}</a></td>
+      <td class="mid soft">
+        ${trace.services?.filter((name) => name !== trace.service).join(", ")}
+      </td>
       <td class="mid">
         ${
           hasFailed
@@ -540,7 +545,7 @@ function TraceDetail({ id }) {
   `;
   return html`
     <${Page}
-      title=${reply.data ? `${reply.data.service}.${reply.data.endpoint}` : id}
+      title=${reply.data?.title ?? id}
       parent=${["Traces", "#/traces"]}
       reply=${reply}
       missingNote="Their spans are missing"
