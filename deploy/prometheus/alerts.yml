@@ -42,6 +42,18 @@ groups:
           description: Every call to the service fails.
           runbook: docs/operations.md#service-down
 
+      # The finding outlasts the last crash by a minute, so a single burst doesn't fire this rule.
+      - alert: MicroosCrashLoop
+        expr: max by (job, subject) (microos_health_findings{check="crash_loop"}) > 0
+        for: 90s
+        keep_firing_for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: The processes of {{ $labels.subject }} keep crashing.
+          description: The calls and events that they are handling fail with them.
+          runbook: docs/operations.md#crash-loop
+
       - alert: MicroosHighErrorRate
         expr: max by (job, subject) (microos_health_findings{check="error_rate", level="critical"}) > 0
         for: 1m
@@ -112,11 +124,14 @@ groups:
           description: Run `microos doctor` for the details and the remedy.
           runbook: docs/operations.md#other-findings
 
+      # A finding that alternates between both levels counts as a warning. Otherwise each change
+      # would reset both rules, and neither would ever fire.
       - alert: MicroosWarningFinding
         expr: |
-          max by (job, check, subject) (microos_health_findings{
-            level="warning", check!~"slow_instance|failing_events|dead_letters|lock_held"
-          }) > 0
+          max by (job, check, subject) (microos_health_findings) > 0
+          and on (job, check, subject) last_over_time(microos_health_findings{
+            level="warning", check!~"crash_loop|slow_instance|failing_events|dead_letters|lock_held"
+          }[3m])
         for: 10m
         keep_firing_for: 30s
         labels:

@@ -664,8 +664,8 @@ class Events(Handle):
         """
         if all(each.name != group for each in await self.groups()):
             raise RejectedError(
-                f"consumer group {group!r} does not exist; run `microos event groups` to list the "
-                "existing groups"
+                f"consumer group {group!r} does not exist, or you may not read its topics; check "
+                "`microos event groups` and `microos policy list`"
             )
         if not self._kernel.local.is_untrusted:
             self._consumer_groups.machine.authorize_deletion(group, self._access)

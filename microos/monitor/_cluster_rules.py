@@ -75,7 +75,8 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the dead nodes that haven't been replaced yet."""
     group = {*snapshot.own.voters, *snapshot.own.learners}
     has_observers = any(
-        not node.advert.has_log and node.state == "alive" for node in snapshot.nodes
+        node.may_hold_log and not node.advert.has_log and node.state == "alive"
+        for node in snapshot.nodes
     )
     for node in snapshot.nodes:
         if node.state == "dead" and node.owns_keys:
@@ -86,7 +87,7 @@ def _check_dead_nodes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 node.name,
                 f"{node.name} is dead but still owns replicas",
                 "restart it or, if it is permanently lost, run "
-                f"`microos ring force-remove {node.name}`",
+                f"`microos ring force-remove {node.name if node.address else node.node_id}`",
                 node.since,
             )
         elif node.state == "dead" and node.name in group:

@@ -84,6 +84,7 @@ class ExpectedVoter(msgspec.Struct, frozen=True, array_like=True):
     name: _Name
     address: Annotated[str, msgspec.Meta(max_length=512)]
     is_durable: bool
+    """Whether it can return: it has a data directory, and hasn't been force-removed."""
     down_since: _Time = 0.0
 
 
@@ -348,8 +349,8 @@ class Inventory:
             )
         elif not node_ids.isdisjoint(kernel.log.configuration.voters):
             problem = "is still a voter; restart it, or start another node to take over its vote"
-        elif not node_ids.isdisjoint(owners):
-            problem = f"still owns replicas; wait, or run `microos ring force-remove {node}`"
+        elif owning := sorted(node_ids.intersection(owners)):
+            problem = f"still owns replicas; wait, or run `microos ring force-remove {owning[0]}`"
         if problem:
             raise RejectedError(f"node {node!r} {problem}", reason="needed")
         for node_id in voters:

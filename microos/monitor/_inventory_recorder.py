@@ -11,6 +11,7 @@ from math import inf
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.ring_membership import NO_ADVERT, advert_of
@@ -30,6 +31,8 @@ from microos.monitor._inventory import (
     machine_of,
 )
 from microos.raft.diagnostics import BecameLeader, ConfigurationChanged
+from microos.ring.diagnostics import OwnersDecommissioned
+from microos.ring.epochs import DecommissionReason
 
 BATCH_WINDOW = 0.2
 """Seconds for which changes are collected into one command."""
@@ -57,15 +60,25 @@ class InventoryRecorder:
         self._due = inf
         """When the next outage will have lasted long enough to be recorded."""
         self._is_full = False
+        self._force_removed: set[str] = set()
+        """The IDs of the force-removed nodes, until the inventory reflects their removal."""
         inventory.on_change = self._notify
         kernel.members.on_change(self._notify)
         kernel.telemetry.subscribe(BecameLeader, self._notify)
         kernel.telemetry.subscribe(ConfigurationChanged, self._notify)
+        kernel.telemetry.subscribe(OwnersDecommissioned, self._owners_decommissioned)
         kernel.tasks.on_start(self._run)
 
     def _notify(self, *_: object) -> None:
         if self._kernel.log.leads():
             self._changed.set()
+
+    def _owners_decommissioned(self, event: OwnersDecommissioned) -> None:
+        reasons = self._kernel.ring.current()[1].decommissioned
+        for owner in event.owners:
+            if self._kernel.log.leads() and reasons.get(owner) is DecommissionReason.OPERATOR:
+                self._force_removed.add(owner.node_id)
+                self._notify()
 
     async def _run(self) -> None:
         log = self._kernel.log
@@ -94,16 +107,21 @@ class InventoryRecorder:
             for name, loss in inventory.losses.items()
             if name in inventory.machine.services and self._has_lasted(self._clock.now() - loss.at)
         ]
-        voters_down, retired = [], []
+        voters, voters_down, retired = [*self._unrecorded_voters()], [], []
+        force_removed, self._force_removed = self._force_removed, set()
         for voter, state in inventory.voter_states():
             if state == "retired":
                 retired.append(voter.node_id)
+            elif state != "up" and voter.is_durable and voter.node_id in force_removed:
+                # Like a voter without a data directory, it retires once it has lost its vote.
+                voters.append(replace(voter, is_durable=False))
+                self._force_removed.add(voter.node_id)
             elif voter.down_since or not isinstance(state, Outage):
                 continue
             elif self._has_lasted(wall - state.since):
                 voters_down.append((voter.node_id, state.since))
         return UpdateInventory(
-            running, self._unrecorded_voters(), tuple(down), tuple(voters_down), tuple(retired)
+            running, tuple(voters), tuple(down), tuple(voters_down), tuple(retired)
         )
 
     def _has_lasted(self, age: float) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from microos._base.types import Address
 from microos.monitor._dial_back import is_translated
 from microos.monitor._findings import LISTED_NAMES_MAX, Finding, Level, format_names
-from microos.monitor._reachability import PathResult, ReachabilityReport
+from microos.monitor._reachability import PathResult, ReachabilityReport, without_targets
 from microos.monitor._snapshot import ClusterSnapshot
 
 _OPEN_PORT = (
@@ -85,7 +85,7 @@ _ADMISSION_FAILURES = {
 
 def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     reports = snapshot.reachability
-    yield from diagnose_paths(reports)
+    yield from diagnose_paths(_without_exited(snapshot))
     yield from _diagnose_rejections(snapshot)
     yield from diagnose_missing_services(reports)
     # The nodes that didn't respond at all are reported as unresponsive.
@@ -100,6 +100,22 @@ def check_network(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "results arrived in time",
             "run `microos doctor` again, with a `--timeout` of at least 5 s",
         )
+
+
+def _without_exited(snapshot: ClusterSnapshot) -> dict[str, ReachabilityReport]:
+    """Omit the paths to processes that have crashed, which must not be blamed on a firewall.
+
+    Their ports are closed too, but a process behind a firewall still sends its own probe results.
+    """
+    reports = snapshot.reachability
+    closed = {
+        path.name
+        for report in reports.values()
+        for path in report.paths
+        if path.tcp.outcome in ("refused", "reset")
+    }
+    running = {*reports, *(node.name for node in snapshot.nodes if node.usage)}
+    return without_targets(reports, closed - running)
 
 
 def diagnose_paths(reports: Mapping[str, ReachabilityReport]) -> Iterator[Finding]:

@@ -22,7 +22,7 @@ from microos._base.clock import Clock
 from microos._base.types import NodeId, is_untrusted
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
-from microos._cluster.membership.ring_membership import RingAdvert, advert_of
+from microos._cluster.membership.ring_membership import RingAdvert, advert_of, may_hold_log
 from microos._cluster.statistics import NodeStatistics
 from microos.auth._auth import Auth
 from microos.discovery._discovery import Discovery
@@ -95,6 +95,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """When the member entered its `state`, as Unix time."""
     ready_since: float = 0.0
     """When the process became ready, as Unix time, or infinity while it starts or stops."""
+    may_hold_log: bool = True
+    """False for a client, and for a worker that shares another one's data directory."""
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True):
@@ -234,10 +236,15 @@ async def take_snapshot(
         if member.node_id in settled
     ]
     # After disaster recovery, the lost replica owners are missing from the member list, so only
-    # their node IDs are known.
+    # the inventory may still know their names.
+    outages = node.monitor.outages()
+    names = {outage.node_id: outage.name for outage in outages}
     lost = RingAdvert(participate=True, durable=True)
     unlisted = owners - {member.node_id for member in kernel.members.all()}
-    nodes += [NodeSnapshot(owner, "", "dead", lost, True) for owner in sorted(unlisted)]
+    nodes += [
+        NodeSnapshot(names.get(owner, owner), "", "dead", lost, True, node_id=owner)
+        for owner in sorted(unlisted)
+    ]
     since, loss = started_at - RECENT_WINDOW, node.kv.last_loss()
     crashes: dict[str, list[float]] = {}
     for change in node.discovery.history("", after=since, limit=limits.INSTANCE_CHANGES_MAX):
@@ -256,7 +263,7 @@ async def take_snapshot(
         changing=frozenset(m.name for m in kernel.members.all() if _is_changing(m, clock)),
         loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,
         unknown=dict(sorted(unknown.items())),
-        outages=node.monitor.outages(),
+        outages=outages,
         **fields,
     )
 
@@ -291,6 +298,7 @@ def _node_snapshot(
         member.node_id,
         booted + member.since,
         health.since - ahead if health.phase == "ready" else inf,
+        may_hold_log(member),
     )
 
 

@@ -68,6 +68,14 @@ def test_each_lasting_problem_fires_exactly_one_alert(tmp_path: Path) -> None:
         case({FINDING % ("node_down", "warning"): "1x20"}, "WarningFinding"),
         case({FINDING % ("error_rate", "critical"): "1x20"}, "HighErrorRate"),
         case({FINDING % ("error_rate", "warning"): "1x20"}, "WarningFinding"),
+        case(
+            {
+                FINDING % ("disk_full", "warning"): "1 stale " * 10,
+                FINDING % ("disk_full", "critical"): "stale 1 " * 10,
+            },
+            "WarningFinding",
+        ),
+        case({FINDING % ("crash_loop", "warning"): "1x20"}, "CrashLoop"),
         case({FINDING % ("lock_held", "warning"): "1x20"}, "LockStuck"),
         case({FINDING % ("from_a_later_release", "critical"): "1x20"}, "CriticalFinding"),
         case({'microos_events_expired_total{group="mailer"}': "0x10 3x10"}, "EventsExpired"),

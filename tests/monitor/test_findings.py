@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 import microos
 from microos._base.codec import encode
+from microos._base.types import Address
 from microos._cluster.membership.ring_membership import RingAdvert
+from microos._net.path_probe import TcpProbe
 from microos.event._delegated import GroupInfo
 from microos.kv._durable import DurableUsage
 from microos.log._recent import LogLine, recent
@@ -23,7 +25,7 @@ from microos.metrics._traffic import CallStatistics
 from microos.monitor import Finding
 from microos.monitor._engine import diagnose
 from microos.monitor._monitor import ServiceHealth
-from microos.monitor._reachability import ReachabilityReport
+from microos.monitor._reachability import PathResult, ReachabilityReport
 from microos.monitor._recent_calls import RecentCalls
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._symptoms import Symptoms, read_symptoms, reported_lines
@@ -443,3 +445,25 @@ def test_a_recurring_outage_is_dated_anew() -> None:
             assert [each.since for each in found] == [cluster[0].monitor.outages()[0].since]
 
     run_cluster(scenario, 1)
+
+
+def test_the_closed_port_of_a_crashed_process_is_not_blamed_on_a_firewall() -> None:
+    path = PathResult("d", Address("host-d", 1), TcpProbe("refused"))
+    reports = {**HEALTHY.reachability, "a": ReachabilityReport((path,))}
+    blocked = replace(HEALTHY, reachability=reports)
+    crashed = replace(
+        changed("d", usage=None)(HEALTHY), reachability={name: reports[name] for name in "abc"}
+    )
+
+    assert [each.check for each in diagnose(blocked)] == ["network_path"]
+    assert [each.check for each in diagnose(crashed)] == ["node_unresponsive"]
+
+
+@pytest.mark.parametrize("may_hold_log", [True, False])
+def test_only_an_observer_that_may_vote_is_expected_to_replace_a_voter(may_hold_log: bool) -> None:
+    observer = changed("d", advert=RingAdvert(True, has_log=False), may_hold_log=may_hold_log)
+    dead = changed("c", state="dead", usage=None, owns_keys=False)
+
+    [finding] = diagnose(observer(dead(HEALTHY)))
+
+    assert ("wait for an observer" in finding.advice) == may_hold_log

@@ -20,6 +20,7 @@ from microos.service import Service
 from microos.settings import Settings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
+from tests.cluster.formation.test_recovery import recover
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim]
@@ -215,3 +216,49 @@ def test_throwaway_names_displace_each_other() -> None:
 
     assert len(machine.services) == limits.INVENTORY_SERVICES_MAX
     assert "payments" in machine.services
+
+
+async def run_operation(cluster: Cluster, name: str, **arguments: str) -> None:
+    kernel = cluster[0]._kernel
+    caller = AdminCaller(cluster[0], kernel.runtime.clock, kernel.access, 5.0, "")
+    await operations()[name].invoke(caller, arguments)
+
+
+def test_after_a_recovery_each_lost_voter_has_one_finding_whose_advice_ends_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 30.0)
+        await cluster.sleep(SETTLE)
+        for number in range(3):
+            cluster.crash(number)
+        await recover(cluster, 0)
+        cluster.start(0)
+        await cluster.sleep(SETTLE)
+
+        down = [each for each in await cluster[0].monitor.findings() if each.check == "node_down"]
+        assert sorted(each.subject for each in down) == ["n1", "n2"]
+        for each in down:
+            await cluster[0].kv.force_remove(each.advice.rstrip("`").split()[-1])
+        await cluster.sleep(3.0)
+        assert await findings(cluster, 0, "node_down") == []
+
+    run_cluster(scenario, 3)
+
+
+def test_a_restore_keeps_an_outage_and_deregistering_the_database_ends_it() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 3)
+        await cluster[3].db.serve("shop", "sqlite://")
+        backup = await cluster[0].backup()
+        await cluster.sleep(1.0)
+        await cluster.stop(3)
+        await cluster.sleep(SETTLE)
+        await cluster[0].restore(backup)
+        await cluster.sleep(SETTLE)
+        assert await findings(cluster, 0, "service_down") == [("db.shop", "critical")]
+
+        await run_operation(cluster, "db.deregister", database="shop")
+        assert outages(cluster, 0) == []
+
+    run_cluster(scenario, 4, first=3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -19,6 +20,7 @@ from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, operation, view
 from microos._base import limits
+from microos.errors import MicroosError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -238,8 +240,11 @@ async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> D
 
     The cluster binds each name to one database, and rejects attempts to serve a different database
     under the same name. This command removes the binding, so that the name DATABASE can be reused.
+    If you have the scope `microos:node:write`, it also stops listing the database as down.
     """
     await node.db.deregister(database, timeout=timeout)
+    with suppress(MicroosError):  # It isn't listed, or else `doctor` says how to forget it.
+        await node.monitor.forget_service(f"db.{database}", timeout=timeout)
     return DatabaseDeregistered(database)
 
 

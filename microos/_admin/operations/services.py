@@ -131,7 +131,8 @@ async def instances(node: Node, service: ServiceName) -> list[InstanceStatus]:
 
 def _show_changes(changes: Any, _: Arguments) -> Output:
     rows = [
-        {**(each["after"] or each["before"]), "time": each["time"], "change": each["kind"]}
+        (each["after"] or each["before"])
+        | {"time": each["time"], "change": "crashed" if each.get("crashed") else each["kind"]}
         for each in changes
     ]
     columns = "time change service name version address state health"

@@ -83,7 +83,8 @@ def advert_of(member: GossipMember) -> RingAdvert:
     return NO_ADVERT
 
 
-def _may_hold_log(member: GossipMember) -> bool:
+def may_hold_log(member: GossipMember) -> bool:
+    """Return whether a member is allowed to become a learner or a voter."""
     return not member.is_client and OBSERVER not in member.labels
 
 
@@ -153,7 +154,7 @@ class RingMembership:
             member
             for member in self._membership.members
             if member.state is MemberState.ALIVE
-            and _may_hold_log(member)
+            and may_hold_log(member)
             and self._advert(member).has_log
         ]
         ready = [member.node_id for member in able if health_of(member).phase == "ready"]
@@ -170,7 +171,7 @@ class RingMembership:
         return {
             member.node_id: self._group_view(member)
             for member in self._membership.members
-            if _may_hold_log(member)
+            if may_hold_log(member)
         }
 
     def _group_view(self, member: GossipMember) -> MemberHealth:
