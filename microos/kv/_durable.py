@@ -48,8 +48,7 @@ from microos.kv._durable_machine import (
 )
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
-from microos.ring.store import SEPARATOR, bucket_of
+from microos.ring.entry import SEPARATOR, bucket_of, expiry_of, pack_entry, value_of, version_of
 
 TICK_INTERVAL_MAX = 5.0
 """The maximum interval between commands, in seconds, while any key has a TTL. A new leader's clock

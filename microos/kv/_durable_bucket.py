@@ -29,6 +29,7 @@ from microos.ring.entry import (
     VERSION_SIZE,
     expiry_of,
     is_tombstone,
+    name_of,
     value_of,
     version_bytes,
     version_of,
@@ -36,7 +37,6 @@ from microos.ring.entry import (
 )
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
-from microos.ring.store import name_of
 
 T = TypeVar("T")
 

@@ -34,15 +34,18 @@ from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
     EXPIRY_MAX,
     HEADER_SIZE,
+    SEPARATOR,
     VERSION_SIZE,
+    bucket_of,
+    cost_of,
     expiry_of,
     is_tombstone,
+    name_of,
     pack_entry,
     to_wire,
     version_bytes,
     version_of,
 )
-from microos.ring.store import SEPARATOR, bucket_of, cost_of, name_of
 
 KEYS_MACHINE = 8
 NAMES_MACHINE = 9

@@ -42,9 +42,12 @@ from microos.ring.entry import (
     HEADER_SIZE,
     KEEPS_EXPIRY,
     NO_VERSION,
+    SEPARATOR,
     VERSION_SIZE,
+    bucket_of,
     expiry_of,
     is_tombstone,
+    name_of,
     pack_entry,
     tombstone,
 )
@@ -69,7 +72,6 @@ from microos.ring.messages import (
 )
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
-from microos.ring.store import SEPARATOR, bucket_of, name_of
 
 BUDGET_MAX_MS = 3_600_000
 """An operation ends after this many milliseconds, however long the client is prepared to wait."""

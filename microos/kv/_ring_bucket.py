@@ -24,13 +24,12 @@ from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
-from microos.ring.entry import EVICTABLE, ttl_to_ms
+from microos.ring.entry import EVICTABLE, SEPARATOR, name_of, ttl_to_ms
 from microos.ring.get import UNDECIDED
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
 from microos.ring.messages import AMOUNT_MAX, Increment
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
-from microos.ring.store import SEPARATOR, name_of
 
 T = TypeVar("T")
 

@@ -28,12 +28,12 @@ from microos._security.access import on_behalf_of
 from microos._telemetry.metric import OVERFLOW
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import LimitError, MicroosError, UnavailableError
-from microos.metrics._endpoints import STORE
 from microos.metrics._traffic import (
     BATCH_AGE_MAX,
     LENGTHS,
     PERIODS,
     POINTS,
+    STORE,
     ArchivedPoint,
     CallerBatches,
     HistoryPoint,

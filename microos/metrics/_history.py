@@ -30,13 +30,14 @@ from microos._telemetry.span import CANCELLED
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
-from microos.metrics._endpoints import HISTORY, STORE
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
+    HISTORY,
     LENGTHS,
     PERIODS,
     POINTS,
     SAMPLE_INTERVAL,
+    STORE,
     CallerBatches,
     CallKind,
     CallStatistics,

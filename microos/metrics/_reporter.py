@@ -35,7 +35,7 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
-from microos.metrics._endpoints import CHECKPOINT, GATHER
+from microos.metrics._metrics import CHECKPOINT, GATHER
 from microos.metrics._process import ProcessShare, claim_share, merge_by_name
 from microos.metrics._reports import (
     STORED_FACTOR,

@@ -25,6 +25,12 @@ from microos._telemetry.durations import FACTOR
 from microos._telemetry.metric import OVERFLOW
 from microos.gossip.members import GossipMember, MemberState
 
+HISTORY = "microos.history"
+"""The internal endpoint that responds to a `HistoryQuery` with a `NodeTraffic`."""
+
+STORE = "microos.history.store"
+"""The internal endpoint on which a member adds `CallerBatches` to the archive."""
+
 SAMPLE_INTERVAL = 10.0
 """Seconds between samples of a node's metrics."""
 

@@ -30,9 +30,12 @@ add about 100 bytes of overhead per entry.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import ceil, inf
 
+from microos._base import limits
 from microos._base.types import NodeId, Version
+from microos.errors import RemoteProtocolError
 
 HEADER_SIZE = 24
 VERSION_SIZE = 16
@@ -46,6 +49,17 @@ EVICTABLE = 16
 MESSAGEPACK = 1
 EXPIRY_MAX = (1 << 48) - 1
 """The latest representable expiry, in milliseconds. Anything later is treated as no expiry."""
+
+ENTRY_OVERHEAD = 112
+"""The measured per-entry overhead in bytes: dictionary slot, hash and sorted name index."""
+
+EVICTABLE_OVERHEAD = 160
+"""The measured overhead in bytes of tracking an evictable value in the LRU list."""
+
+OVERHEAD_MAX = ENTRY_OVERHEAD + EVICTABLE_OVERHEAD + 2 * (33 + 15)
+"""An upper bound on what `cost_of` adds to the lengths of a name and an entry."""
+
+SEPARATOR = b"\0"
 
 NO_EXPIRY = bytes(6)
 """The expiry field of an entry without a TTL. This is the common case, so hot paths check for this
@@ -218,3 +232,31 @@ def ttl_to_ms(ttl: float | None) -> int:
     """Round a TTL up to whole milliseconds. None and out-of-range TTLs become 0 (no expiry)."""
     ttl_ms = inf if ttl is None else ttl * 1000.0
     return ceil(ttl_ms) if ttl_ms < EXPIRY_MAX else 0
+
+
+def name_of(bucket: str, key: bytes) -> bytes:
+    """Return a key's storage name, which is unique across buckets."""
+    return bucket.encode() + SEPARATOR + key
+
+
+def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:
+    """Return the bucket of a storage name that came from an untrusted client.
+
+    Args:
+        is_prefix: Whether the key may be empty.
+
+    Raises:
+        RemoteProtocolError: If no bucket handle could have produced the name.
+    """
+    bucket, separator, key = name.partition(SEPARATOR)
+    has_key = bool(separator if is_prefix else key) and len(key) <= limits.KV_KEY_MAX
+    if has_key and 0 < len(bucket) <= limits.KV_BUCKET_LENGTH:
+        with suppress(UnicodeDecodeError):
+            return bucket.decode()
+    raise RemoteProtocolError(f"expected a bucket name and a key, got {name[:40]!r}")
+
+
+def cost_of(name: bytes, entry: bytes) -> int:
+    """Return the bytes charged for an entry, which slightly overestimates its real size."""
+    size = ENTRY_OVERHEAD + (33 + len(name) + 15 & ~15) + (33 + len(entry) + 15 & ~15)
+    return size + EVICTABLE_OVERHEAD if is_evictable(entry) else size

@@ -23,23 +23,22 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator
-from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
-from microos._base import limits
 from microos._base.deadlines import DeadlineQueue
 from microos._base.hashing import xxh3
-from microos.errors import RemoteProtocolError
 from microos.ring.entry import (
     EVICTABLE,
     FLAGS_OFFSET,
     NO_EXPIRY,
     NO_VERSION,
+    OVERHEAD_MAX,
     TOMBSTONE,
     VERSION_SIZE,
+    cost_of,
     expire_if_due,
     expiry_of,
     is_evictable,
@@ -53,15 +52,6 @@ TOMBSTONE_SHARE = 20
 Deletes are allowed to exceed the memory limit by the same fraction.
 """
 
-ENTRY_OVERHEAD = 112
-"""The measured per-entry overhead in bytes: dictionary slot, hash and sorted name index."""
-
-EVICTABLE_OVERHEAD = 160
-"""The measured overhead in bytes of tracking an evictable value in the LRU list."""
-
-OVERHEAD_MAX = ENTRY_OVERHEAD + EVICTABLE_OVERHEAD + 2 * (33 + 15)
-"""An upper bound on what `cost_of` adds to the lengths of a name and an entry."""
-
 TOMBSTONE_RESERVE = 5
 """Eviction keeps 1/5 of the memory limit free for tombstones, because each evicted value is
 replaced with a tombstone that is retained for a few seconds.
@@ -72,36 +62,6 @@ FILL_SHARE = 10
 ran out of memory may each have rejected different writes, so the union of their entries can be
 larger than the limit.
 """
-
-SEPARATOR = b"\0"
-
-
-def name_of(bucket: str, key: bytes) -> bytes:
-    """Return a key's storage name, which is unique across buckets."""
-    return bucket.encode() + SEPARATOR + key
-
-
-def bucket_of(name: bytes, *, is_prefix: bool = False) -> str:
-    """Return the bucket of a storage name that came from an untrusted client.
-
-    Args:
-        is_prefix: Whether the key may be empty.
-
-    Raises:
-        RemoteProtocolError: If no bucket handle could have produced the name.
-    """
-    bucket, separator, key = name.partition(SEPARATOR)
-    has_key = bool(separator if is_prefix else key) and len(key) <= limits.KV_KEY_MAX
-    if has_key and 0 < len(bucket) <= limits.KV_BUCKET_LENGTH:
-        with suppress(UnicodeDecodeError):
-            return bucket.decode()
-    raise RemoteProtocolError(f"expected a bucket name and a key, got {name[:40]!r}")
-
-
-def cost_of(name: bytes, entry: bytes) -> int:
-    """Return the bytes charged for an entry, which slightly overestimates its real size."""
-    size = ENTRY_OVERHEAD + (33 + len(name) + 15 & ~15) + (33 + len(entry) + 15 & ~15)
-    return size + EVICTABLE_OVERHEAD if is_evictable(entry) else size
 
 
 class EntryStore:

@@ -66,8 +66,8 @@ from microos.kv._durable import DurableGet, PollDurableChanges
 from microos.kv._durable_machine import DeclareDurableBucket, DurableNames
 from microos.log._recent import recent
 from microos.monitor._inventory import ForgetOutage, InventoryMachine, UpdateInventory
+from microos.ring.entry import name_of
 from microos.ring.epochs import DecommissionOwners
-from microos.ring.store import name_of
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster

@@ -12,9 +12,8 @@ from microos._base import limits
 from microos.errors import ConflictError, LimitError, NoQuorumError, UncertainError
 from microos.kv._bucket import Bucket
 from microos.ring.core import StoreCore
-from microos.ring.entry import is_tombstone, version_of, version_to_int
+from microos.ring.entry import is_tombstone, name_of, version_of, version_to_int
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings, Settings
 from tests.sim.scenario import Cluster, run_cluster
 

@@ -15,7 +15,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._security.access import ADMIN, ADMIN_READ
 from microos.errors import UnauthorizedError
 from microos.metrics import Counter
-from microos.metrics._endpoints import CHECKPOINT, METRICS
+from microos.metrics._metrics import CHECKPOINT, METRICS
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricRequest
 from microos.service import Service

@@ -13,10 +13,9 @@ from microos._base.codec import encode
 from microos._cluster.diagnostics import InternalError
 from microos.errors import ConflictError, MicroosError, NoQuorumError
 from microos.kv._driver import StoreDriver
-from microos.ring.entry import version_of, visible_version_of
+from microos.ring.entry import name_of, version_of, visible_version_of
 from microos.ring.messages import CoordinateRequest
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 

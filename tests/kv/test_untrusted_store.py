@@ -34,7 +34,7 @@ from microos.kv._cache import CacheLookup
 from microos.kv._coordinator import ENDPOINT, ENDPOINTS
 from microos.kv._durable_machine import DurableMachine, DurableTick
 from microos.kv._losses import DataLoss, DataLossMachine
-from microos.ring.entry import NO_VERSION, RENEWED, pack_entry, version_bytes
+from microos.ring.entry import NO_VERSION, RENEWED, name_of, pack_entry, version_bytes
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.messages import (
     ClientRingRequest,
@@ -45,7 +45,6 @@ from microos.ring.messages import (
     decode_response,
 )
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from microos.settings import AuthSettings
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client

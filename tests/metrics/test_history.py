@@ -22,12 +22,12 @@ from microos._telemetry.durations import FACTOR, SpanDurations
 from microos._telemetry.metric_registry import Registry
 from microos.errors import ConflictError, RejectedError, RemoteError
 from microos.metrics._archive import POINT_BYTES, _merge
-from microos.metrics._endpoints import STORE
 from microos.metrics._history import KINDS, NAMES_MAX, History, HistoryQuery, PointStore
 from microos.metrics._traffic import (
     LENGTHS,
     PERIODS,
     POINTS,
+    STORE,
     CallerBatches,
     CallStatistics,
     ClusterTraffic,

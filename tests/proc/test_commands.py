@@ -310,6 +310,9 @@ WITH_OWN_TESTS = {
         "ring force-remove",
         "db deregister",
     ),  # These stop or replace parts of the cluster.
+    *("unlock", "forget service", "forget node"),  # These need a stuck lock or an outage.
+    # These need failed events.
+    *(f"event {name}" for name in ("failing", "dead-letters", "retry-one", "skip", "discard")),
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.

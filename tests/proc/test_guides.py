@@ -324,6 +324,7 @@ ELSEWHERE = re.compile(
     r"top +#|--follow|event tail|curl -N"  # These run until interrupted.
     r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |shop.py|^MICROOS"
     r"|microos cluster|--bootstrap tokens|--join-token"
+    r"|event \S+ mailer|microos forget"  # `test_remedies.py`
 )
 """Commands that other tests cover with their own arguments."""
 

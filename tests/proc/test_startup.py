@@ -46,7 +46,7 @@ NOT_FOR_CLIENTS = (
 )
 ON_FIRST_USE = (
     *("auth._auth", "db", "event._events", "event._subscriber", "event._transient", "http"),
-    *("kv._bucket", "kv._driver", "kv._kv", "log._file", "ring.core", "sync._lock"),
+    *("kv._bucket", "kv._driver", "kv._kv", "log._file", "ring.core", "ring.store", "sync._lock"),
 )
 MODULES_MAX = 280
 """Each module costs about 35 kB and 0.4 ms, so defer another one before you raise this limit."""

@@ -25,7 +25,7 @@ from microos.ring.core import (
     SendRingRequest,
     StoreCore,
 )
-from microos.ring.entry import is_tombstone, value_of, version_to_int, visible_version_of
+from microos.ring.entry import is_tombstone, name_of, value_of, version_to_int, visible_version_of
 from microos.ring.epochs import RingCommandResult, RingState, apply
 from microos.ring.messages import RingRequestBatch, decode_request, decode_response
 from microos.ring.placement import PlacementCache
@@ -33,7 +33,6 @@ from microos.ring.planner import RingCommandFinished, RingPlanner
 from microos.ring.quorum import quorum_size
 from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import ReplicaOwner, seed_of, slot_of, slot_set
-from microos.ring.store import name_of
 from microos.settings import KvSettings, RingSettings
 from microos.testing._sim.simulation import SECOND
 from tests.sim.checkers.kv import steps_of

@@ -19,6 +19,7 @@ from microos.ring.anti_entropy import (
 )
 from microos.ring.entry import (
     CONDITIONAL,
+    cost_of,
     is_tombstone,
     pack_entry,
     tombstone,
@@ -41,7 +42,7 @@ from microos.ring.messages import (
 from microos.ring.replica import Replica
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring
 from microos.ring.slot_transfer import SlotHandover
-from microos.ring.store import TOMBSTONE_SHARE, EntryStore, cost_of
+from microos.ring.store import TOMBSTONE_SHARE, EntryStore
 from microos.ring.version_clock import VersionClock
 from microos.settings import KvSettings
 from tests.ring.log import Log, owner

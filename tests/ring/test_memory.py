@@ -9,8 +9,8 @@ import pytest
 from microos._base.codec import encode
 from microos._base.types import BootId, NodeId
 from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
+from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from microos.settings import KvSettings
 from tests.ring.log import Log, owner
 

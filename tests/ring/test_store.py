@@ -11,18 +11,21 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from microos.ring.entry import (
     CONDITIONAL,
+    ENTRY_OVERHEAD,
     EVICTABLE,
     NO_VERSION,
+    cost_of,
     expire_if_due,
     expiry_of,
     is_newer,
     is_tombstone,
+    name_of,
     pack_entry,
     tombstone,
     version_bytes,
     version_of,
 )
-from microos.ring.store import ENTRY_OVERHEAD, TOMBSTONE_SHARE, EntryStore, cost_of, name_of
+from microos.ring.store import TOMBSTONE_SHARE, EntryStore
 
 slots = st.integers(0, 2)
 names = st.sampled_from([b"b\0k%d" % n for n in range(4)])

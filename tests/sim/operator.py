@@ -20,8 +20,8 @@ from microos._node.node import Node
 from microos._storage.memory import MemoryDisk
 from microos.errors import MicroosError
 from microos.kv._bucket import Bucket
+from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.swarm import BALLAST_VALUE_BYTES
 

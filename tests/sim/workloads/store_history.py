@@ -9,8 +9,8 @@ from __future__ import annotations
 import msgspec
 
 from microos.errors import ConflictError, MicroosError, UnavailableError
+from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of
-from microos.ring.store import name_of
 from tests.sim.swarm import StoreWorkloadConfig
 
 BUCKET = "sim"
