@@ -268,14 +268,14 @@ RESOURCES = [
         [
             lambda node: node.event.retry_one("failing", "1"),
             lambda node: node.event.skip("dead", "1"),
-            lambda node: node.event.discard("dead"),
+            lambda node: node.event.discard("failing"),
         ],
         {
             "event.failing": {"group": "failing"},
             "event.dead_letters": {"group": "dead"},
             "event.retry_one": {"group": "failing", "id": "1"},
             "event.skip": {"group": "dead", "id": "1"},
-            "event.discard": {"group": "dead"},
+            "event.discard": {"group": "failing"},
         },
     ),
     Resource(

@@ -62,6 +62,7 @@ class Outcome(msgspec.Struct, frozen=True):
 def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[Fault]]:
     """Draw a run with no regions, events, logins, features, slow code or faulty members."""
     config, plan = swarms.draw(seed, nodes, seconds, layer, regional=0.0, client_faults=False)
+    config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
     config.data_paths = []

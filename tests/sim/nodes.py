@@ -43,6 +43,7 @@ from tests.sim.workloads.node_config import HeldLock, Users
 from tests.sim.workloads.node_durable import DurableHistory
 from tests.sim.workloads.node_event import EventUsers
 from tests.sim.workloads.node_feature import FeatureChecker, FeatureUsers
+from tests.sim.workloads.node_intervention import intervene
 from tests.sim.workloads.node_link import LinkChecker, LinkUsers
 from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.sim.workloads.node_store import StoreWorkload, service_of
@@ -306,6 +307,8 @@ class NodesSimulation(Layer):
                     nursery.start_soon(features.run, node)
                     chance = process.random("durable")
                     nursery.start_soon(self._durable.run, node, chance, self.stop_ns)
+                if self.config.interventions_ns:
+                    nursery.start_soon(intervene, self, node, process)
                 if self.config.logins_ns:
                     users = AuthUsers(self, node, process, self._checker.auth, self._access_tokens)
                     nursery.start_soon(users.run)

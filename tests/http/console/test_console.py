@@ -374,6 +374,14 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         page.get_by_role("button", name="Discard dead letter").click()
         expect(dead).to_contain_text("None.")
         expect(failing).to_contain_text("None.")
+
+        node.event.topic("refund.requested").publish_many([{}, {}], keys=["r-2", "r-3"])
+        expect(failing.get_by_role("button", name="Skip")).to_have_count(2)
+        for failure in node.event.failing("refunds"):
+            node.event.skip("refunds", failure.id, dead_letter=True)
+        dead.get_by_role("button", name="Discard all").click()
+        page.get_by_role("button", name="Discard dead letters").click()
+        expect(dead).to_contain_text("Dead letters discarded: 2.")
     node.event.delete_group("refunds")
 
 

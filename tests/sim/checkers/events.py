@@ -6,7 +6,8 @@
 | event.acknowledged | an event is at the position acknowledged to its publisher |
 | event.order | an event is delivered only after all earlier ones with its key are processed |
 | event.overlap | two events with the same key are never processed concurrently |
-| event.reported | committed offsets cover only events whose handler has returned |
+| event.reported | committed offsets cover only events that were handled, dead-lettered or skipped |
+| event.resolved | a dead letter is never both skipped and republished |
 | event.blocked | a partition with pending events never stays idle for long |
 | event.missing | at the end, each node can read all events |
 
@@ -29,6 +30,7 @@ from microos.event._group_machine import (
     GroupChanged,
     GroupMachine,
     JoinGroup,
+    ResolveFailing,
 )
 from microos.event._machine import ChunkRemoved, PublishEvents, PublishResult
 from microos.event._record import FAILED_GROUP, PARTITIONS, decode_record, key_hash
@@ -98,6 +100,8 @@ class EventChecker:
         self._events: dict[int, _Event] = {}
         """All retained events, by position."""
         self._last = 0
+        self._republished: list[tuple[str, int]] = []
+        """The group and the position of each dead letter that was retried."""
         self._groups: dict[str, _Group] = {}
 
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
@@ -130,6 +134,11 @@ class EventChecker:
                 self._joined(change)
             elif isinstance(change, CommitOffsets) and change.group in self._groups:
                 self._reported(change)
+            elif isinstance(change, ResolveFailing) and change.group in self._groups:
+                wanted = self._machine.failures[change.group].interventions.get(change.position)
+                if wanted is not None and wanted.action == "skip":
+                    self._close(change.group, change.position)
+                    self._sim.sometimes("event.skipped")
 
     def _published(self, data: bytes, position: int) -> None:
         record = decode_record(data)
@@ -148,6 +157,10 @@ class EventChecker:
             failed = record.metadata[FAILED_GROUP]
             self._close(failed, int(record.id.removesuffix(f"/{failed}"), 16))
             self._sim.sometimes("event.dead_letter")
+        elif record.id.endswith("/again"):
+            letter = int(record.id.removesuffix("/again"), 16)
+            self._republished.append((record.metadata[FAILED_GROUP], letter))
+            self._sim.sometimes("event.republished")
 
     def _removed(self, last: int) -> None:
         """Drop the events that are no longer retained."""
@@ -244,11 +257,15 @@ class EventChecker:
             self._fail("safety", "missing", f"{node} cannot read {sorted(missing)}")
 
     def final(self, outside: Collection[int] = ()) -> None:
-        """Check that no event blocks its partition.
+        """Check that no event blocks its partition, and that no skipped one was republished.
 
         Args:
             outside: Sessions of nodes that no longer receive the log. Their partitions are skipped.
         """
+        for name, letter in self._republished:
+            _, state = self._machine.failures[name].letters.get(letter, ("", "retried"))
+            if state not in ("retrying", "retried"):
+                self._fail("safety", "resolved", f"{letter} was republished, but is {state}")
         for name, group in self._groups.items():
             for number, events in enumerate(group.open):
                 owner, idle_ns = group.owners[number], self._sim.now - group.active_ns[number]

@@ -34,7 +34,7 @@ from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
-from microos.sync._messages import LockGranted
+from microos.sync._messages import LockGranted, LockLost
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.auth import AuthChecker
@@ -100,6 +100,8 @@ class NodesChecker(LogChecker):
         self._documents: dict[tuple[str, int], tuple[str, int]] = {}
         """Maps a document name and version to its value and revision."""
         self._last_token = 0
+        self._evicted: set[int] = set()
+        """The tokens that were force-released."""
         self._grants: dict[tuple[str, int], None] = {}
 
     def _fail(self, kind: str, invariant: str, detail: str) -> None:
@@ -158,6 +160,10 @@ class NodesChecker(LogChecker):
         for machine, event in done.events:
             if machine == CONFIG and isinstance(event, DocumentChanged):
                 self._changed(entry.index, event)
+            elif machine == SYNC and isinstance(event, LockLost):
+                if self._locks.is_revoked(event.session, event.owner):
+                    self._evicted.add(event.token)
+                    self._sim.sometimes("sync.forced_release")
             elif machine == SYNC and isinstance(event, LockGranted):
                 self._granted(event)
                 self._in_order(event, queues.get((event.namespace, event.name), []))
@@ -184,7 +190,8 @@ class NodesChecker(LogChecker):
             sure = session.deadline > holding.process.clock.now() and not session._ended
             running = not holding.process.gate.dead and not holding.process.gate.paused
             is_earlier = holding.name == grant.name and holding.lease.token < grant.token
-            if is_earlier and sure and running and not holding.lease._revoked:
+            is_evicted = holding.lease._revoked or holding.lease.token in self._evicted
+            if is_earlier and sure and running and not is_evicted:
                 earlier.append(holding)
         if len(earlier) >= min([grant.limit, *(holding.limit for holding in earlier)]):
             self._fail(

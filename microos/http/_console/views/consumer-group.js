@@ -103,11 +103,27 @@ function SkipDialog({ group, failure, isDead, onSkip, onClose }) {
   `;
 }
 
+function DiscardAllDialog({ group, onDiscard, onClose }) {
+  return html`
+    <${Dialog} label="Discard all dead letters" onClose=${onClose}>
+      <div class="stack" style="padding:1.25rem">
+        <h2>Discard all dead letters</h2>
+        <p>The consumer group ${group} will never handle these events, listed here or not.</p>
+        <div class="row" style="justify-content:flex-end;flex-wrap:wrap">
+          <button class="btn" onClick=${onClose}>Cancel</button>
+          <button class="btn primary" onClick=${onDiscard}>Discard dead letters</button>
+        </div>
+      </div>
+    <//>
+  `;
+}
+
 function Failures({ group, count, isDead }) {
   const path = `/groups/${encodeURIComponent(group)}`;
   const list = useApi(`${path}/${isDead ? "dead-letters" : "failing"}?limit=${MAX_LISTED}`);
   const canWrite = useScope("microos:event:write");
   const [skipping, setSkipping] = useState(null);
+  const [isDiscarding, setDiscarding] = useState(false);
   const [{ pending, outcome, error }, setRequest] = useState({});
 
   const send = ({ id, event_id }, action, body, done) => {
@@ -129,6 +145,17 @@ function Failures({ group, count, isDead }) {
         ? "was discarded"
         : "was skipped";
     send(skipping, "skip", { dead_letter }, done);
+  };
+  const discardAll = () => {
+    setDiscarding(false);
+    setRequest({ pending: true });
+    api.send("DELETE", `${path}/dead-letters`).then(
+      ({ data }) => {
+        setRequest({ outcome: `Dead letters discarded: ${formatNumber(data.count)}.` });
+        list.retry();
+      },
+      (error) => setRequest({ error }),
+    );
   };
   const renderFailure = (failure) => {
     const retry = () => send(failure, "retry", {}, "will be redelivered");
@@ -171,7 +198,29 @@ function Failures({ group, count, isDead }) {
           <p class="dim">${note}</p>
         `
       }
+      ${
+        isDead &&
+        canWrite &&
+        (count > 1 || count > listed) &&
+        html`
+          <div class="row">
+            <button class="btn" disabled=${pending} onClick=${() => setDiscarding(true)}>
+              Discard all
+            </button>
+          </div>
+        `
+      }
       ${list.data?.map(renderFailure)}
+      ${
+        isDiscarding &&
+        html`
+          <${DiscardAllDialog}
+            group=${group}
+            onDiscard=${discardAll}
+            onClose=${() => setDiscarding(false)}
+          />
+        `
+      }
       ${
         skipping &&
         html`
