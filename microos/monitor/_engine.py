@@ -219,7 +219,7 @@ class HealthEngine:
         after = self._processes()
         changed = {name for name, _ in before ^ after}
         reports = without_targets(reports, changed)
-        asked = frozenset(node.name for node in snapshot.nodes) & {
+        asked = frozenset(node.name for node in snapshot.nodes if node.state != "dead") & {
             name for name, _ in before & after
         }
         if started >= self._probe.started:

@@ -33,7 +33,7 @@ import msgspec
 import trio
 
 from microos._base.codec import Decoder
-from microos._base.types import NodeId
+from microos._base.types import NodeId, is_untrusted, registered_id
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import health_of
@@ -60,6 +60,12 @@ BATCH_WINDOW = 0.1
 """Seconds to collect events before publishing them as a batch.
 
 Without batching, every config change would require an additional write to the Raft log.
+"""
+
+UNTRUSTED_RATE = 2.0
+"""Events per second that a member accepts from an untrusted machine, after a burst of `QUEUE_MAX`.
+
+These events need no permission, so a flood would otherwise push others' events out of the log.
 """
 
 _decode_batch: Decoder[list[OwnEvent]] = Decoder(
@@ -93,6 +99,8 @@ class PlatformEvents:
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
+        self._paid_until: dict[str, float] = {}
+        """When each untrusted machine will have its full burst again."""
         self._ready = OwnEventObserver(kernel, self._add_own).ready
         kernel.members.on_change(self._members_changed)
         kernel.calls.serve(REPORT, self._publish_for_client)
@@ -175,9 +183,19 @@ class PlatformEvents:
             if not event.topic.startswith("service.")
             or self._kernel.members.may_announce(client.node_id, event.subject)
         ]
+        if is_untrusted(client.node_id):
+            self._charge(registered_id(client.node_id), len(batch))
         if batch:
             await self._publish(batch, client.name, call.deadline - self._clock.now())
         return b""
+
+    def _charge(self, machine: str, count: int) -> None:
+        now = self._clock.now()
+        paid_until = max(now, self._paid_until.get(machine, now)) + count / UNTRUSTED_RATE
+        if paid_until > now + QUEUE_MAX / UNTRUSTED_RATE:
+            raise UnavailableError("this machine reports too many platform events; try again later")
+        self._paid_until = {name: until for name, until in self._paid_until.items() if until > now}
+        self._paid_until[machine] = paid_until
 
     def _describe(self, member: GossipMember, event: OwnEvent) -> _PlatformEvent:
         key, value = event.subject, {"service": event.subject, "node": member.name}

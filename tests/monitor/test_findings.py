@@ -467,3 +467,18 @@ def test_only_an_observer_that_may_vote_is_expected_to_replace_a_voter(may_hold_
     [finding] = diagnose(observer(dead(HEALTHY)))
 
     assert ("wait for an observer" in finding.advice) == may_hold_log
+
+
+@pytest.mark.sim
+def test_a_node_that_was_dead_during_the_probe_is_not_reported_as_untested() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.crash(2)
+        await cluster.sleep(10.0)
+        await cluster[0].monitor.findings(probe=True)
+        cluster.restart(2)
+        await cluster.ready()
+        await cluster.sleep(2.0)
+        assert "network_untested" not in [f.check for f in await cluster[0].monitor.findings()]
+
+    run_cluster(scenario, 3)

@@ -11,7 +11,7 @@ import microos
 from microos._base.codec import encode
 from microos._cluster.calls.broadcast import ask_member
 from microos.errors import MicroosError, UnavailableError
-from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
+from microos.monitor._own_events import BATCH_SIZE, QUEUE_MAX, REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
@@ -105,3 +105,18 @@ def test_clients_produce_each_event_once(is_untrusted: bool) -> None:
         platform_events=True,
         first=0 if is_untrusted else 3,
     )
+
+
+def test_an_untrusted_client_cannot_flood_the_log() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1, "payments")
+        await cluster.sleep(1.0)
+        body = encode([OwnEvent("breaker.opened", 99, CHARGE.name)] * BATCH_SIZE)
+        with pytest.raises(UnavailableError, match="too many platform events"):
+            for _ in range(QUEUE_MAX // BATCH_SIZE + 1):
+                await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
+        await cluster.sleep(30.0)
+        await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
+
+    run_cluster(scenario, 2, settings=SETTINGS, platform_events=True, first=0)
