@@ -19,7 +19,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -76,6 +76,9 @@ STUCK_DURATION = 5.0
 _EVERYTHING = EventFilter(("**", "**.dlq", "microos.**", "microos.**.dlq"))
 
 _Timeout = Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
+
+Q = TypeVar("Q")
+R = TypeVar("R")
 
 
 class _FindFailuresRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -139,6 +142,28 @@ class _FoundFailure(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
+def _remedy(
+    kernel: Kernel,
+    name: str,
+    request: type[Q],
+    response: type[R],
+    handle: Callable[[Q], Awaitable[R]],
+    authorize: Callable[[Q], None],
+) -> MemberQuery[Q, R]:
+    """Declare an operator's action, which a member carries out on the operator's behalf."""
+    return MemberQuery(
+        kernel,
+        f"microos.event.{name}",
+        Decoder(request),
+        Decoder(response),
+        handle,
+        wait=READ_WAIT,
+        authorize=authorize,
+        keeps_actor=True,
+        final=RejectedError,
+    )
+
+
 class EventFailures:
     """Implements the methods of `Events` that concern failing events and dead letters.
 
@@ -177,38 +202,14 @@ class EventFailures:
             keeps_actor=True,
             final=RejectedError,
         )
-        self._resolves = MemberQuery(
-            kernel,
-            "microos.event.resolve",
-            Decoder[_ResolveRequest](_ResolveRequest),
-            Decoder[bool](bool),
-            self._resolve,
-            wait=READ_WAIT,
-            authorize=self._authorize_resolve,
-            keeps_actor=True,
-            final=RejectedError,
+        self._resolves = _remedy(
+            kernel, "resolve", _ResolveRequest, bool, self._resolve, self._authorize_resolve
         )
-        self._retries = MemberQuery(
-            kernel,
-            "microos.event.retry",
-            Decoder[_RetryRequest](_RetryRequest),
-            Decoder[int](int),
-            self._retry_topic,
-            wait=READ_WAIT,
-            authorize=self._authorize_retry,
-            keeps_actor=True,
-            final=RejectedError,
+        self._retries = _remedy(
+            kernel, "retry", _RetryRequest, int, self._retry_topic, self._authorize_retry
         )
-        self._discards = MemberQuery(
-            kernel,
-            "microos.event.discard",
-            Decoder[_DiscardRequest](_DiscardRequest),
-            Decoder[int](int),
-            self._discard,
-            wait=READ_WAIT,
-            authorize=self._authorize_discard,
-            keeps_actor=True,
-            final=RejectedError,
+        self._discards = _remedy(
+            kernel, "discard", _DiscardRequest, int, self._discard, self._authorize_discard
         )
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("failed_events", self._collect)

@@ -26,7 +26,7 @@ from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.metric_registry import registry as process_registry
 from microos._telemetry.span import CANCELLED
 from microos.errors import UnavailableError
-from microos.metrics._traffic import service_of
+from microos.metrics._traffic import CHECKPOINT, GATHER, service_of
 
 if TYPE_CHECKING:
     from microos.kv._kv import Kv
@@ -45,12 +45,6 @@ _TRAFFIC = ("microos_rpc_duration_seconds", "microos_handler_duration_seconds")
 
 METRICS = "microos.metrics"
 """The internal endpoint that returns a node's `MetricReport`."""
-
-GATHER = "microos.metrics.gather"
-"""The internal endpoint on which a member collects the cluster's metrics for a client."""
-
-CHECKPOINT = "microos.metrics.checkpoint"
-"""The internal endpoint on which a member adds a client's own counts to the ledger."""
 
 
 class FinalCountsLost(msgspec.Struct, frozen=True):

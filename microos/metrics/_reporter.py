@@ -35,7 +35,6 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
-from microos.metrics._metrics import CHECKPOINT, GATHER
 from microos.metrics._process import ProcessShare, claim_share, merge_by_name
 from microos.metrics._reports import (
     STORED_FACTOR,
@@ -51,6 +50,7 @@ from microos.metrics._reports import (
     from_families,
     without_invalid,
 )
+from microos.metrics._traffic import CHECKPOINT, GATHER
 
 if TYPE_CHECKING:
     from microos.kv._kv import Kv

@@ -31,6 +31,12 @@ HISTORY = "microos.history"
 STORE = "microos.history.store"
 """The internal endpoint on which a member adds `CallerBatches` to the archive."""
 
+GATHER = "microos.metrics.gather"
+"""The internal endpoint on which a member collects the cluster's metrics for a client."""
+
+CHECKPOINT = "microos.metrics.checkpoint"
+"""The internal endpoint on which a member adds a client's own counts to the ledger."""
+
 SAMPLE_INTERVAL = 10.0
 """Seconds between samples of a node's metrics."""
 

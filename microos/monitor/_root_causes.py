@@ -65,7 +65,7 @@ def _stopped(snapshot: ClusterSnapshot) -> set[str]:
 
 def fold_consequences(findings: list[Finding], snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Omit the findings that another one explains, and add what they would say to its advice."""
-    checks = {each.check for each in findings}
+    checks = [each.check for each in findings]
     services = {each.subject for each in findings if each.check == "service_down"}
     hosts = {each.name: each.last_node for each in snapshot.outages if each.name in services}
     dead = [each.subject for each in findings if each.check == "node_down"]

@@ -15,9 +15,10 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._security.access import ADMIN, ADMIN_READ
 from microos.errors import UnauthorizedError
 from microos.metrics import Counter
-from microos.metrics._metrics import CHECKPOINT, METRICS
+from microos.metrics._metrics import METRICS
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricRequest
+from microos.metrics._traffic import CHECKPOINT
 from microos.service import Service
 from microos.settings import AuthSettings
 from microos.trace._traces import KEEP
