@@ -267,5 +267,6 @@ def without_transients(findings: list[Finding], snapshot: ClusterSnapshot) -> li
         for each in findings
         if each.check not in TRANSIENT_CHECKS
         or each.since < snapshot.time - TRANSIENT_TIME
-        or (each.kind == "node" and each.subject not in snapshot.changing)
+        # Any client is briefly unready when the member that streams its state restarts.
+        or (each.check == "node_unresponsive" and each.subject not in snapshot.changing)
     ]
