@@ -21,7 +21,7 @@ from microos._base.clock import Clock
 from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread
 from microos._base.iterator import ClosableIterator, Release
-from microos._base.types import Address, NodeId
+from microos._base.types import Address
 from microos._base.watch import Watch, WatchRegistry
 from microos._cluster.kernel import Kernel
 from microos._cluster.membership.health import Health, HealthAdvert, health_of
@@ -198,12 +198,12 @@ def changes_between(
 
 def _has_crashed(
     removal: InstanceChange,
-    earlier: Mapping[NodeId, tuple[GossipMember, object]],
+    earlier: Mapping[str, tuple[GossipMember, object]],
     members: Sequence[GossipMember],
 ) -> bool:
     """Return whether an instance's process died, was replaced, or exited with an exception."""
     assert removal.before is not None
-    was, _ = earlier[NodeId(removal.before.node)]
+    was, _ = earlier[removal.before.node]
     now = next((member for member in members if member.node_id == was.node_id), None)
     if any(health_of(each).has_failed for each in (was, now or was)):
         return True

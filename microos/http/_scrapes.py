@@ -17,7 +17,7 @@ from microos.http._guard import authenticate
 from microos.http._responses import RawResponse
 from microos.metrics._process import prometheus_client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
-from microos.metrics._reports import ClusterReport
+from microos.metrics._reports import ClusterReport, MetricPurpose
 
 TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
 """Sent by Prometheus and compatible agents, so it also tells their scrapes from those of `curl`."""
@@ -58,7 +58,7 @@ def scrape_cluster(
             )
         caller.token = authenticate(scope, get_node)
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
-    purpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
+    purpose: MetricPurpose = "prometheus" if TIMEOUT_HEADER in headers else "scrape"
     report: ClusterReport = caller.wait_for(node.metrics._scrape(purpose, timeout))
     return RawResponse(
         status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}

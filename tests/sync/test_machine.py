@@ -18,6 +18,7 @@ from microos.sync._messages import (
     AcquireLock,
     CancelAcquire,
     Command,
+    ForceRelease,
     LockAcquired,
     LockBusy,
     LockGranted,
@@ -269,6 +270,7 @@ def do_one(log: Log, model: Model, session: SessionId, command: Command) -> None
 
     A release with token 0 gets the right one. Other tokens are late, or another owner's.
     """
+    assert not isinstance(command, ForceRelease)
     name, me = command.name, (session, command.owner)
     token = log.machine.token_of("", name, *me)
     if isinstance(command, ReleaseLock):
