@@ -31,7 +31,7 @@ _Index = Annotated[int, msgspec.Meta(ge=-1075 * FACTOR, le=1024 * FACTOR)]
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Distribution(msgspec.Struct, array_like=True):
+class Distribution(msgspec.Struct, array_like=True, gc=False):
     """An exponential histogram of measured values, from which quantiles can be estimated.
 
     Distributions are mergeable, but not thread-safe. To record values from several threads, use a
@@ -135,7 +135,7 @@ class Distribution(msgspec.Struct, array_like=True):
 
     def copy(self) -> Distribution:
         """Return an independent copy."""
-        copy = Distribution()
+        copy = Distribution(factor=self.factor)
         copy.merge(self)
         return copy
 
@@ -177,9 +177,9 @@ class Distribution(msgspec.Struct, array_like=True):
             For each `n` in `powers`, the number of values that are at most `2**n`.
         """
         counts = [0] * len(powers)
+        factor, first, size = self.factor, powers.start - 1, len(powers)
         for index, count in self.buckets.items():
             # The bucket's upper bound is 2^((index + 1) / factor).
-            power = max(-(-(index + 1) // self.factor), powers.start)
-            if power < powers.stop:
-                counts[power - powers.start] += count
-        return [self.not_positive + total for total in accumulate(counts)]
+            if (position := index // factor - first) < size and size:
+                counts[max(0, position)] += count
+        return list(accumulate(counts, initial=self.not_positive))[1:]

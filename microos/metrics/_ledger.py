@@ -22,6 +22,7 @@ from functools import partial
 
 import msgspec
 import trio
+from msgspec import Raw
 from msgspec.structs import replace
 
 from microos._base import limits
@@ -131,6 +132,8 @@ class SlotTotals(msgspec.Struct, frozen=True, array_like=True):
             series = {
                 k: v for k, v in each.series.items() if dict(k[1]).get("callee_instance") in known
             }
+            if len(series) == len(each.series):
+                return metrics  # `_SlotCodec` recognizes an unchanged part by its identity.
             return metrics | {_ATTEMPTS: replace(each, series=series)}
 
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
@@ -144,8 +147,50 @@ class LedgerView(msgspec.Struct):
     counts: dict[str, SlotTotals] = {}
 
 
+class _EncodedTotals(msgspec.Struct, frozen=True, array_like=True):
+    """`SlotTotals` as it is stored, with each part still encoded."""
+
+    exited: Raw
+    entries: dict[str, Raw]
+    closed: tuple[str, ...]
+    written: float
+
+
 _decode_directory: Decoder[SlotDirectory] = Decoder(SlotDirectory)
-_decode_counts: Decoder[SlotTotals] = Decoder(SlotTotals)
+_decode_totals: Decoder[_EncodedTotals] = Decoder(_EncodedTotals)
+_decode_part: Decoder[MetricSets] = Decoder(MetricSets)
+
+
+class _SlotCodec:
+    """Encodes and decodes one slot's record, reusing the parts that it had in the previous call.
+
+    A scrape reads each record twice and writes it once, but only changes the current tenant's part.
+    Parts are matched by their bytes, so a write by another node is never overlooked.
+    """
+
+    def __init__(self) -> None:
+        self._parts: list[tuple[Raw, MetricSets]] = []
+
+    def decode(self, data: bytes) -> SlotTotals:
+        def decode_part(raw: Raw) -> tuple[Raw, MetricSets]:
+            known = next((pair for pair in self._parts if pair[0] == raw), None)
+            return known or (raw.copy(), _decode_part(memoryview(raw)))
+
+        record = _decode_totals(data)
+        self._parts = [decode_part(raw) for raw in (record.exited, *record.entries.values())]
+        exited, *parts = (metrics for _, metrics in self._parts)
+        entries = dict(zip(record.entries, parts, strict=True))
+        return SlotTotals(exited, entries, record.closed, record.written)
+
+    def encode(self, counts: SlotTotals) -> bytes:
+        def encode_part(metrics: MetricSets) -> tuple[Raw, MetricSets]:
+            known = next((pair for pair in self._parts if pair[1] is metrics), None)
+            return known or (Raw(encode_in_order(metrics)), metrics)
+
+        self._parts = [encode_part(each) for each in (counts.exited, *counts.entries.values())]
+        exited, *parts = (raw for raw, _ in self._parts)
+        entries = dict(zip(counts.entries, parts, strict=True))
+        return encode_in_order(_EncodedTotals(exited, entries, counts.closed, counts.written))
 
 
 def group_of(slot: str) -> str:
@@ -164,13 +209,16 @@ class MetricLedger:
         self._clock = kernel.runtime.clock
         self.bucket = bucket
         self.latest = LedgerView()
+        self._codecs: dict[str, _SlotCodec] = {}
+        """One for each slot of `latest`, so a node that is never scraped retains nothing."""
 
     async def read(self, timeout: float) -> LedgerView:
         """Return all slots, or raise `MicroosError`."""
         data = await self.bucket.get(DIRECTORY, timeout=timeout)
         directory, counts = _decode_directory(data) if data else {}, {}
+        self._codecs = codecs = {slot: self._codecs.get(slot) or _SlotCodec() for slot in directory}
         for slot, record in (await self.bucket.get_many(list(directory), timeout=timeout)).items():
-            counts[slot] = _decode_counts(record)
+            counts[slot] = codecs[slot].decode(record)
             await trio.lowlevel.checkpoint()
         self.latest = LedgerView(directory, counts)
         return self.latest
@@ -233,9 +281,10 @@ class MetricLedger:
         """Add its tenants' reports to a slot, renew its TTL, and return the stored record."""
         stored = [(each, downscale(cumulative(each.metrics), STORED_FACTOR)) for each in reports]
         names, results = current_callees(self._kernel.members.all(), self._clock.now()), []
+        codec = self._codecs.get(slot) or _SlotCodec()
 
         def change(data: bytes) -> bytes:
-            counts = _decode_counts(data) if data else SlotTotals()
+            counts = codec.decode(data) if data else SlotTotals()
             for report, metrics in stored:
                 counts = counts.with_report(report.reporter, metrics)
                 if report.is_final and report.reporter not in counts.closed:
@@ -244,14 +293,14 @@ class MetricLedger:
             while len(counts.entries) > ENTRIES_MAX:
                 counts = counts.without_entry(next(iter(counts.entries)))
             results.append(replace(counts.without_callees(names), written=self._clock.wall()))
-            return self._encode_within_limit(results[-1])
+            return self._encode_within_limit(results[-1], codec)
 
         await self.bucket.update(slot, change, initial=b"", ttl=TTL, timeout=timeout)
         return results[-1]
 
-    def _encode_within_limit(self, counts: SlotTotals) -> bytes:
+    def _encode_within_limit(self, counts: SlotTotals, codec: _SlotCodec) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""
-        while len(data := encode_in_order(counts)) > limits.KV_VALUE_MAX - limits.KIB:
+        while len(data := codec.encode(counts)) > limits.KV_VALUE_MAX - limits.KIB:
             parts = [counts.exited, *counts.entries.values()]
             sizes = [(len(encode_in_order(v)) + len(k), k) for p in parts for k, v in p.items()]
             excess, dropped = len(data) - limits.KV_VALUE_MAX + limits.KIB, set()

@@ -14,13 +14,13 @@ specification 1.0.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
 from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric_registry import MetricFamily
-from microos.metrics._reports import ClusterReport, MetricSets, SeriesSet, series_key
+from microos.metrics._reports import ClusterReport, MetricSets, SeriesKey, SeriesSet, series_key
 
 PLAIN = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -58,10 +58,10 @@ def render_metrics(
         }
         kind: Any = family.kind
         each = SeriesSet(family.name, kind, family.help, series, False, family.powers)
-        lines += [*_header(each, is_open=is_open), *_samples(each, labels)]
+        lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
     for each in (foreign or {}).values():
         if each.name not in names:
-            lines += [*_header(each, is_open=is_open), *_samples(each, labels)]
+            lines += [*_header(each, is_open=is_open), *_samples(each, labels, {})]
     return "\n".join([*lines, *(["# EOF"] if is_open else []), ""])
 
 
@@ -99,8 +99,9 @@ def render_cluster(report: ClusterReport) -> str:
         is_shadowed = any(name + suffix in by_name for suffix in ("_bucket", "_count", "_sum"))
         if len({m.kind for m, _ in same}) == 1 and not (is_shadowed and first.kind in _COMPOSITE):
             lines += _header(first, is_open=False)
+        rendered: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
         for metric, target in same:
-            lines += _samples(metric, target)
+            lines += _samples(metric, target, rendered.setdefault(tuple(dict(target)), {}))
     return "\n".join([*lines, ""])
 
 
@@ -114,27 +115,42 @@ def _header(metric: SeriesSet, *, is_open: bool) -> Iterator[str]:
     yield f"# TYPE {name} {'unknown' if is_open and metric.kind == 'untyped' else metric.kind}"
 
 
-def _samples(metric: SeriesSet, target: Labels) -> Iterator[str]:
-    """Yield a metric's lines, with the labels of `target` added to each."""
+def _samples(metric: SeriesSet, target: Labels, rendered: dict[SeriesKey, str]) -> Iterator[str]:
+    """Yield the text of each series, with the labels of `target` added.
+
+    Args:
+        rendered: A cache of the series' own labels, shared by targets with the same label names.
+    """
     reserved = {"__name__", *(name for name, _ in target)}
     if "instance" in reserved:
         reserved.add("job")  # With `honor_labels`, it would move the series to another job.
-    powers = max(metric.powers[0], -POWER_MAX), min(metric.powers[1], POWER_MAX)
-    for (suffix, pairs), value in metric.series.items():
-        labels: dict[str, str] = {}
-        for label, text in pairs:
-            name = _valid_name(label).replace(":", "_")
-            # This is how Prometheus itself renames a label that collides with a target label.
-            while name in reserved or name in labels or (name == "le" and suffix != "_bucket"):
-                name = f"exported_{name}"
-            labels[name] = text
-        labels |= {name: text for name, text in target if text}
-        joined = ",".join(f'{name}="{text.translate(_LABEL)}"' for name, text in labels.items())
-        name = _valid_name(metric.name + suffix)
+    added = _join_labels((name, text) for name, text in target if text)
+    powers = range(max(metric.powers[0], -POWER_MAX), min(metric.powers[1], POWER_MAX) + 1)
+    for key, value in metric.series.items():
+        if (own := rendered.get(key)) is None:
+            own = rendered[key] = _own_labels(key, reserved)
+        labels = f"{own},{added}" if own and added else own or added
+        name = _valid_name(metric.name + key[0])
         if isinstance(value, Distribution):
-            yield from _histogram_lines(name, joined, value, powers)
+            yield _histogram_lines(name, labels, value, powers)
         else:
-            yield f"{name}{joined and f'{{{joined}}}'} {_format_number(value)}"
+            yield f"{name}{labels and f'{{{labels}}}'} {_format_number(value)}"
+
+
+def _own_labels(key: SeriesKey, reserved: set[str]) -> str:
+    suffix, pairs = key
+    labels: dict[str, str] = {}
+    for label, text in pairs:
+        name = _valid_name(label).replace(":", "_")
+        # This is how Prometheus itself renames a label that collides with a target label.
+        while name in reserved or name in labels or (name == "le" and suffix != "_bucket"):
+            name = f"exported_{name}"
+        labels[name] = text
+    return _join_labels(labels.items())
+
+
+def _join_labels(labels: Iterable[tuple[str, str]]) -> str:
+    return ",".join([f'{name}="{text.translate(_LABEL)}"' for name, text in labels])
 
 
 @lru_cache(maxsize=4096)
@@ -143,17 +159,20 @@ def _valid_name(name: str) -> str:
     return re.sub(r"[^a-zA-Z0-9_:]|^(?=[0-9]|$)", "_", name)
 
 
-def _histogram_lines(
-    name: str, labels: str, distribution: Distribution, powers: tuple[int, int]
-) -> Iterator[str]:
-    first = f"{labels}," if labels else ""
-    bounds = range(powers[0], powers[1] + 1)
-    for power, count in zip(bounds, distribution.up_to(bounds), strict=True):
-        yield f'{name}_bucket{{{first}le="{2.0**power!r}"}} {count}'
-    yield f'{name}_bucket{{{first}le="+Inf"}} {distribution.count}'
+def _histogram_lines(name: str, labels: str, distribution: Distribution, powers: range) -> str:
+    start, total = f'{name}_bucket{{{labels}{labels and ","}le="', distribution.count
+    buckets = zip(_bounds(powers), distribution.up_to(powers), strict=True)
     braces = labels and f"{{{labels}}}"
-    yield f"{name}_count{braces} {distribution.count}"
-    yield f"{name}_sum{braces} {_format_number(distribution.sum)}"
+    return "".join([f'{start}{bound}"}} {count}\n' for bound, count in buckets]) + (
+        f'{start}+Inf"}} {total}\n'
+        f"{name}_count{braces} {total}\n"
+        f"{name}_sum{braces} {_format_number(distribution.sum)}"
+    )
+
+
+@lru_cache(maxsize=64)
+def _bounds(powers: range) -> tuple[str, ...]:
+    return tuple(repr(2.0**power) for power in powers)
 
 
 _COMPOSITE = ("histogram", "summary")

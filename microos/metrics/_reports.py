@@ -197,19 +197,15 @@ def without_invalid(metrics: MetricSets) -> MetricSets:
 def downscale(metrics: MetricSets, factor: int) -> MetricSets:
     """Reduce the resolution of histograms to `factor` buckets per power of two."""
 
-    def reduce(value: SeriesValue) -> SeriesValue:
-        if not isinstance(value, Distribution) or value.factor <= factor:
-            return value
-        reduced = Distribution(factor=factor)
-        reduced.merge(value)
-        return reduced
+    def reduce(each: SeriesSet) -> SeriesSet:
+        reduced = {}
+        for key, value in each.series.items():
+            if isinstance(value, Distribution) and value.factor > factor:
+                reduced[key] = coarse = Distribution(factor=factor)
+                coarse.merge(value)
+        return replace(each, series=each.series | reduced) if reduced else each
 
-    return {
-        key: replace(each, series={k: reduce(v) for k, v in each.series.items()})
-        if each.kind == "histogram"
-        else each
-        for key, each in metrics.items()
-    }
+    return {k: reduce(each) if each.kind == "histogram" else each for k, each in metrics.items()}
 
 
 def upscale(value: Distribution, factor: int = FACTOR) -> Distribution:

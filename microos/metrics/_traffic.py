@@ -69,7 +69,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Name = Annotated[str, msgspec.Meta(max_length=1024)]
 
 
-class CallStatistics(msgspec.Struct, array_like=True):
+class CallStatistics(msgspec.Struct, array_like=True, gc=False):
     """The error count and latency distribution of a set of completed calls."""
 
     errors: _Count = 0

@@ -567,15 +567,21 @@ class Monitor(Handle):
         symptoms = collect_symptoms(self._kernel, self._router, self._kv)
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT
-        usage = await self._resource_usage(reads_disk=not is_slow)
-        return encode((msgspec.structs.replace(usage, handlers=[]), encode(symptoms)))
+        usage = await self._resource_usage(reads_disk=not is_slow, has_handlers=False)
+        return encode((usage, encode(symptoms)))
 
-    async def _resource_usage(self, *, reads_disk: bool = True) -> ResourceUsage:
+    async def _resource_usage(
+        self, *, reads_disk: bool = True, has_handlers: bool = True
+    ) -> ResourceUsage:
         kernel, free, size = self._kernel, 0.0, 0.0
         if reads_disk and kernel.settings.data_dir is not None:
             with suppress(OSError):
                 free, size = await kernel.runtime.disk.space()
-        families = [*process.collect(), *kernel.telemetry.metrics.collect(has_sources=False)]
+        names = ["microos_loop_delay_seconds", *["microos_handler_duration_seconds"] * has_handlers]
+        families = [
+            *process.collect(),
+            *(kernel.telemetry.metrics._find(n).collect() for n in names),
+        ]
         return msgspec.structs.replace(
             usage_from_metrics(self._name, {family.name: family for family in families}),
             disk_free=free,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from microos.discovery._record import is_internal
 from microos.metrics._traffic import (
@@ -15,6 +16,7 @@ from microos.metrics._traffic import (
     CallStatistics,
     ClusterTraffic,
     TrafficHistory,
+    start_of,
 )
 
 WINDOW_MIN, WINDOW_MAX = 2 * LENGTHS[0], 6 * LENGTHS[0]
@@ -39,18 +41,38 @@ class RecentCalls(msgspec.Struct, frozen=True):
 
 def recent_calls(history: TrafficHistory) -> RecentCalls:
     """Merge the nodes' data points. The older ones are only decoded to date a failure."""
-    calls = _merge(history, int(WINDOW_MAX / LENGTHS[0]))
+    points = int(WINDOW_MAX / LENGTHS[0])
+    split = start_of(history.time, LENGTHS[0]) - (points - 1) * LENGTHS[0]
+    calls = _merge(_between(history, split, split, inf), points)
     series = (*calls.endpoints.values(), *calls.routes.values())
-    has_errors = any(point.errors for each in series for point in each.values())
-    if has_errors and any(node.archive for node in history.nodes.values()):
-        # The archive has the older calls already merged, which is far cheaper with many nodes.
-        after = history.time - WINDOW_MAX - LENGTHS[0]
-        nodes = {
-            name: replace(node, points=[each for each in node.points if each[0] >= after])
-            for name, node in history.nodes.items()
-        }
-        history = replace(history, nodes=nodes)
-    return _merge(history, POINTS) if has_errors else calls
+    if not any(point.errors for each in series for point in each.values()):
+        return calls
+    # The archive has the older calls already merged, which is far cheaper with many nodes.
+    has_archive = any(node.archive for node in history.nodes.values())
+    after = history.time - WINDOW_MAX - LENGTHS[0] if has_archive else 0
+    older = _merge(_between(history, 0, after, split), POINTS)
+
+    def join(old: Mapping[str, Series], new: Mapping[str, Series]) -> dict[str, Series]:
+        before = {name: {k: v for k, v in each.items() if k < split} for name, each in old.items()}
+        return {name: {**before.get(name, {}), **new.get(name, {})} for name in {**old, **new}}
+
+    return RecentCalls(*map(join, astuple(older), astuple(calls)))
+
+
+def _between(
+    history: TrafficHistory, archived_from: float, own_from: float, end: float
+) -> TrafficHistory:
+    """Return the history without the data points that needn't be decoded."""
+    nodes = {
+        name: replace(
+            node,
+            points=[each for each in node.points if own_from <= each[0] < end],
+            archive=node.archive
+            and {start: p for start, p in node.archive.items() if archived_from <= start < end},
+        )
+        for name, node in history.nodes.items()
+    }
+    return replace(history, nodes=nodes)
 
 
 def _merge(history: TrafficHistory, points: int) -> RecentCalls:

@@ -110,6 +110,7 @@ def usage_from_metrics(node: str, families: dict[str, MetricFamily]) -> Resource
 
     delay = families["microos_loop_delay_seconds"].samples[0].value
     assert isinstance(delay, Distribution)
+    handlers = families.get("microos_handler_duration_seconds")
     return ResourceUsage(
         node=node,
         cpu=value("process_cpu_seconds"),
@@ -119,7 +120,7 @@ def usage_from_metrics(node: str, families: dict[str, MetricFamily]) -> Resource
         files_max=int(value("process_max_fds")),
         loop_delay=delay.quantile(0.99),
         gc_pause=value("python_gc_pause_seconds"),
-        handlers=list(_handler_usage(families["microos_handler_duration_seconds"])),
+        handlers=list(_handler_usage(handlers)) if handlers else [],
     )
 
 
