@@ -130,8 +130,8 @@ class DataConnection:
         idle_after = IDLE_BEFORE_PROBE if inbound else CHECK_INTERVAL
         self.watchdog = ConnectionWatchdog(watchdogs, self, idle_after)
         self.transport: StreamTransport | None = None
-        self.on_frames: Callable[[list[bytes]], None] = do_nothing
-        """Raising `RemoteProtocolError` from this callback closes the connection."""
+        self.on_frames: Callable[[list[bytes], float], None] = do_nothing
+        """Receives frames and their arrival time. A `RemoteProtocolError` closes the connection."""
         self.has_calls: Callable[[], bool] = bool
         self.drained: Callable[[], None] = do_nothing
         self.on_lost: Callable[[], None] = do_nothing
@@ -160,7 +160,10 @@ class DataConnection:
         transport = self.transport
         if transport is not None:
             self.is_used, self.watchdog.has_written = True, not self.inbound
-            data = b"".join(wire.pack_frames(_RPC, bodies))
+            if len(bodies) == 1:
+                data = wire.pack_frame(_RPC, bodies[0])
+            else:
+                data = b"".join(wire.pack_frames(_RPC, bodies))
             self.replay.record(data)
             transport.write(data)
             if transport.is_backlogged and transport.backlog > self._backlog_max:
@@ -181,7 +184,7 @@ class DataConnection:
             return
         self.reads += 1
         replay = self.replay
-        replay.received_at = self.scheduler.now()
+        now = replay.received_at = self.scheduler.now()
         try:
             if replay.is_switching:
                 data = replay.skip_replayed(data)
@@ -195,7 +198,7 @@ class DataConnection:
             if replay.received >= replay.ack_due:
                 self._send_control(LinkAck)
             if bodies:
-                self.on_frames(bodies)
+                self.on_frames(bodies, now)
         except RemoteProtocolError:
             self.close()
 

@@ -127,6 +127,9 @@ class ReplayBuffer:
 
     def _trim(self, offset: int) -> None:
         chunks = self._chunks
+        if offset >= self.sent:  # The usual case for sequential calls, with thousands of chunks.
+            chunks.clear()
+            self.start = self.sent
         while chunks and self.start + len(chunks[0]) <= offset:
             self.start += len(chunks.popleft())
 

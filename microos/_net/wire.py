@@ -208,11 +208,15 @@ def unpack_preface(data: bytes, label: int) -> int:
 
 def pack_frame(channel: int, body: bytes, flags: int = 0) -> bytes:
     """Encode a single frame."""
-    return next(pack_frames(channel, (body,), flags))
+    length = len(body)
+    assert 0 < length <= limits.FRAME_MAX
+    return (
+        _FRAME.pack(length, channel, flags, xxh3(body, length << 16 | channel << 8 | flags)) + body
+    )
 
 
 def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterator[bytes]:
-    """Yield one frame for each body."""
+    """Yield one frame for each body. For a batch, this is faster than calling `pack_frame`."""
     pack, kind = _FRAME.pack, channel << 8 | flags
     for body in bodies:
         length = len(body)
@@ -248,10 +252,17 @@ class FrameReader:
             if self._size < self._needed:
                 return []
             data = b"".join(self._parts)
+        elif (size := len(data) - limits.FRAME_HEADER) > 0:
+            # Fast path for exactly one valid frame, which is what sequential calls receive.
+            length, number, flags, checksum = _FRAME.unpack_from(data)
+            if length == size and number in CHANNELS:
+                (known, limit), body = CHANNELS[number], data[limits.FRAME_HEADER :]
+                if length <= limit and xxh3(body, length << 16 | number << 8 | flags) == checksum:
+                    return [(known, body)]
         frames: list[tuple[Channel, bytes]] = []
         start, size = 0, len(data)
         needed = header = limits.FRAME_HEADER
-        while size - start >= header:
+        while (body_start := start + header) <= size:
             length, number, flags, checksum = _FRAME.unpack_from(data, start)
             channel, limit = CHANNELS.get(number) or _unknown_channel(number, flags)
             if not 0 < length <= limit:
@@ -259,19 +270,20 @@ class FrameReader:
                     f"invalid frame length {length} on channel {number}: must be between 1 and "
                     f"{limit} bytes"
                 )
-            end = start + header + length
+            end = body_start + length
             if size < end:
                 needed = end - start
                 break
-            body = data[start + header : end]
+            body = data[body_start:end]
             if xxh3(body, length << 16 | number << 8 | flags) != checksum:
                 raise RemoteProtocolError("frame checksum mismatch")
             if channel is not None:
                 frames.append((channel, body))
             start = end
-        self._parts = [data[start:]] if start < size else []
-        self._size, self._needed = size - start, needed
-        self.read_size = BULK_READ_SIZE if needed > READ_SIZE else READ_SIZE
+        if start < size or self._parts:
+            self._parts = [data[start:]] if start < size else []
+            self._size, self._needed = size - start, needed
+            self.read_size = BULK_READ_SIZE if needed > READ_SIZE else READ_SIZE
         return frames
 
 

@@ -33,7 +33,7 @@ CLIENT_ERROR, SERVER_ERROR = 400, 500
 FACTOR = 8
 """Buckets per power of two for recent durations. Quantile estimates are accurate to 4.4%."""
 
-BATCH_SIZE = 256
+BATCH_SIZE = 1024
 """Durations are added to the histogram in batches of this size, to reduce per-call overhead."""
 
 LOCK_TIMEOUT = 0.5

@@ -447,7 +447,7 @@ class SpanRecorder:
         id, parent, flags = _caller.unpack(caller)
         now = self.now()
         trace = LocalTrace(
-            self, id, parent, bool(flags & SAMPLED), others, self.clock_offset, flags & RANDOM
+            self, id, parent, (flags & SAMPLED) != 0, others, self.clock_offset, flags & RANDOM
         )
         number = next(self._ids)
         return OpenSpan(trace, parent, "handler", name, EMPTY, durations, number, now)

@@ -320,7 +320,7 @@ class CallDispatcher:
             attempt.close()
         call._started += 1
         try:
-            if call.idempotent and streams is None:
+            if call._contract.idempotent and streams is None:
                 response = await self._hedged(call, body, endpoint, retry_state, attempt)
             else:
                 response = await self._calls.attempt(

@@ -53,6 +53,11 @@ TRANSIENT = (UnavailableError, UncertainError, LeaseLostError)
 class RetryState:
     """The attempt history of one logical call."""
 
+    last: MicroosError | None = None
+    retries = 0
+    _uncertain: UncertainError | None = None
+    _handler_failure: RemoteError | None = None
+
     def __init__(self, retry: Retry | None, *, idempotent: bool, deadline: float) -> None:
         self._retry = retry or NO_RETRIES
         self._idempotent = idempotent
@@ -63,10 +68,6 @@ class RetryState:
         """
         self.declined: dict[str, None] = {}
         """Nodes that are draining or lack the endpoint, and so won't be tried again."""
-        self.last: MicroosError | None = None
-        self.retries = 0
-        self._uncertain: UncertainError | None = None
-        self._handler_failure: RemoteError | None = None
 
     def failed(self, node: str, error: MicroosError) -> None:
         """Record the error of an attempt on `node`."""

@@ -346,10 +346,11 @@ class RpcConnection:
         """Hand a frame to the link and return its size."""
         data = encode(frame)
         self._frames.append(data)
-        self._window -= len(data)
+        size = len(data)
+        self._window -= size
         if self._window <= 0:
             self.is_blocked = True
-        return len(data)
+        return size
 
     def _admit(self, lane: CallLane) -> None:
         """Assign a free slot in the lane, if there is one, to the longest-waiting call."""
@@ -512,12 +513,12 @@ class RpcConnection:
 
     def take(self) -> RpcEffects:
         """Return the effects that have accumulated since the last `take`."""
-        frames, events = self._frames, self._events
-        if not (frames or events):
+        if not (self._frames or self._events):
             return NO_EFFECTS
+        effects = RpcEffects(self._frames, self._events)
         self._frames, self._events = [], []
         self._untaken.clear()
-        return RpcEffects(frames, events)
+        return effects
 
     # Frames for outgoing calls.
 

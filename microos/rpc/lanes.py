@@ -88,7 +88,8 @@ class CallLanes(dict[tuple[str, int, int], CallLane]):
         """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
         slots = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL_PREFIX):
-            return self["", min(flags >> DEPTH_SHIFT, limits.RPC_DEPTHS - 1), slots]
+            depth = flags >> DEPTH_SHIFT
+            return self["", depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1, slots]
         if endpoint.startswith(ITEMS_PREFIX):
             slots = 2 * limits.STREAMS_MAX * limits.RPC_DEPTHS
         return self[endpoint, 0, slots]

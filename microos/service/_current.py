@@ -142,7 +142,7 @@ class call_context(HandlerDeadline):
         self.call: Call | None = call
         self._node_token = _node.set(node)
         self._call_token = _call.set(self)
-        super().__init__(call.deadline)
+        self.deadline = call.deadline
         self._deadline_token = current_deadline.set(self)
         self._acting = None if call.identity is None else acting_as(call.identity)
         self._user_token = _acting.set(self._acting)

@@ -32,6 +32,7 @@ from microos.service._protection import RateLimit
 _split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _SHORT_ARRAY_HEADERS = [bytes([0x90 | length]) for length in range(16)]
+_ONE_ARGUMENT = _SHORT_ARRAY_HEADERS[1]
 
 
 def _join_arguments(parts: list[bytes]) -> bytes:
@@ -257,10 +258,13 @@ class Endpoint(TypedContract):
             TypeError: If the number of arguments is wrong, or one can't be encoded.
             RejectedError: If a dict or ORM object passed in place of a record fails validation.
         """
-        if not self._required <= len(arguments) <= len(self.parameters):
-            raise TypeError(f"{self.name}: expected {self._arity}, got {len(arguments)}")
+        count = len(arguments)
+        if not self._required <= count <= len(self.parameters):
+            raise TypeError(f"{self.name}: expected {self._arity}, got {count}")
         parts: list[bytes] = []
         try:
+            if count == 1:
+                return _ONE_ARGUMENT + self._codecs[0].encode_argument(arguments[0], self.name)
             for argument in arguments:
                 parts.append(self._codecs[len(parts)].encode_argument(argument, self.name))
         except InvalidValueError as error:

@@ -332,13 +332,12 @@ class CallDriver:
         Raises:
             RemoteProtocolError: If a frame violates the protocol.
         """
-        self._receive(self._peer_of(node_id, boot), bodies)
+        self._receive(self._peer_of(node_id, boot), bodies, self.scheduler.now())
 
-    def _receive(self, peer: CallPeer, bodies: list[bytes]) -> None:
-        receive, now = peer.connection.receive, self.scheduler.now()
+    def _receive(self, peer: CallPeer, bodies: list[bytes], now: float) -> None:
         try:
             for body in bodies:
-                receive(body, now)
+                peer.connection.receive(body, now)
         finally:
             self._pump(peer)
 

@@ -101,12 +101,14 @@ class HandlerSupervisor:
         started = self._scheduler.now()
         # If the process was stalled, this task can run before the call's deadline timer fires.
         if call.id in peer.scopes and started < call.deadline:
-            if peer.connection.is_congested(call.id) and not call.flags & STREAMS:
+            is_congested = peer.connection.is_blocked and peer.connection.is_congested(call.id)
+            if is_congested and not call.flags & STREAMS:
                 del peer.scopes[call.id]
                 peer.deferred[call.id] = call
                 return
             peer.scopes[call.id] = scope
-            call_depth.set(min((call.flags >> DEPTH_SHIFT) + 1, limits.RPC_DEPTHS - 1))
+            depth = (call.flags >> DEPTH_SHIFT) + 1
+            call_depth.set(depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1)
         elif call.id:
             peer.streams.pop((False, call.id), None)
             return  # The call was cancelled or timed out before its handler started.
