@@ -37,7 +37,7 @@ RESTART_GRACE = 10.0
 finding. The only worker of a service is usually recycled faster than that.
 """
 
-FORGET_SCOPE = "microos:node:write"
+FORGET_SCOPE = "microos:monitor:write"
 
 _Name = Annotated[str, msgspec.Meta(max_length=max(limits.NAME_LENGTH, limits.SERVICE_NAME_LENGTH))]
 _Time = Annotated[float, msgspec.Meta(ge=0.0, le=1e11)]

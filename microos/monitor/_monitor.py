@@ -332,7 +332,7 @@ class Monitor(Handle):
 
         Raises:
             RejectedError: If the service is unknown, or still has instances.
-            UnauthorizedError: If the caller lacks the scope `microos:node:write`.
+            UnauthorizedError: If the caller lacks the scope `microos:monitor:write`.
             NoQuorumError: If a quorum of voters didn't respond in time.
             UncertainError: If the change was sent but not confirmed in time.
         """
@@ -351,7 +351,7 @@ class Monitor(Handle):
 
         Raises:
             RejectedError: If the node is unknown, is running, or still has a vote or replicas.
-            UnauthorizedError: If the caller lacks the scope `microos:node:write`.
+            UnauthorizedError: If the caller lacks the scope `microos:monitor:write`.
             NoQuorumError: If a quorum of voters didn't respond in time.
             UncertainError: If the change was sent but not confirmed in time.
         """

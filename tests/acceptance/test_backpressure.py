@@ -216,11 +216,13 @@ def test_store_operations_and_log_commands_above_their_limits_wait() -> None:
 
 def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
-        slow = [partial(client.call, sleep, 2.0, timeout=5.0)] * SLOTS
-        results = await gather(slow + [partial(client.call, sleep, 0.0, timeout=1.0)] * 5)
-        assert [type(result) for result in results[SLOTS:]].count(microos.OverloadedError) > 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(gather, [partial(client.call, sleep, 2.0, timeout=5.0)] * SLOTS)
+            await cluster.sleep(0.1)
+            results = await gather([partial(client.call, sleep, 0.0, timeout=1.0)] * 5)
+        assert [type(result) for result in results] == [microos.OverloadedError] * 5
         [queue] = [q for q in client.statistics().queues if q.name == "calls.pending"]
-        assert queue.drops == sum(isinstance(r, microos.OverloadedError) for r in results)
+        assert queue.drops == 5
 
         cluster.partition([0], [1, 2, CLIENT])
         slots, member = limits.LOG_REQUESTS_MAX, cluster[0]

@@ -143,9 +143,12 @@ def test_a_connection_is_kept_alive_during_a_slow_call_and_closes_when_idle() ->
 
         await cluster[CALLER].call(ONCE, 2)
         await cluster.sleep(IDLE_AFTER / 2)
-        assert len(connections(cluster, CALLER)) == len(connections(cluster, SERVER)) == 1
+        assert first in connections(cluster, CALLER)
+        assert first.replay.id in [each.replay.id for each in connections(cluster, SERVER)]
         assert first.reads >= 4 + IDLE_AFTER / 2 / (3 * CHECK_INTERVAL), "idle ones are pinged too"
         await cluster.sleep(IDLE_AFTER / 2 + 3 * CHECK_INTERVAL)
+        assert first not in connections(cluster, CALLER)
+        await cluster.sleep(30.0)  # Storing the calls' statistics used connections a little later.
         assert connections(cluster, CALLER) == connections(cluster, SERVER) == []
 
     run(scenario, settings=Settings.lan(trace={"rate": 0}), within=400.0)

@@ -47,6 +47,7 @@ class Members:
             clock=SimpleNamespace(now=lambda: self.time, wall=lambda: self.time)
         )
         self.settings = Settings()
+        self.recorder = SimpleNamespace(service="")
         self._members: dict[str, GossipMember] = {}
         # This object stands in for every part of the kernel.
         self.members = self.telemetry = self

@@ -313,10 +313,11 @@ def test_responses_match_the_documented_schema(
             )
             eventually(
                 lambda: any(
-                    alert["title"].startswith("a is dead")
+                    "no leader" in alert["title"]
+                    and "unavailable: a" in alert["title"] + alert["text"]
                     for alert in client.get("/microos/api/v1/overview").json()["data"]["alerts"]
                 ),
-                "the dead node has an alert",
+                "the alert about the lost quorum names the dead node",
             )
         assert client.get("/microos/api/v1/nodes").json()["error"]["kind"] == "unavailable"
 

@@ -240,7 +240,7 @@ async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> D
 
     The cluster binds each name to one database, and rejects attempts to serve a different database
     under the same name. This command removes the binding, so that the name DATABASE can be reused.
-    If you have the scope `microos:node:write`, it also stops listing the database as down.
+    If you have the scope `microos:monitor:write`, it also stops listing the database as down.
     """
     await node.db.deregister(database, timeout=timeout)
     with suppress(MicroosError):  # It isn't listed, or else `doctor` says how to forget it.

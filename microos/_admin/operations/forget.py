@@ -19,7 +19,7 @@ The cluster remembers every service and voter that it has seen, and reports thos
 
 @operation(
     "forget.service",
-    scope="microos:node:write",
+    scope="microos:monitor:write",
     http="DELETE /services/{name}",
     show="service {name} is no longer listed",
 )
@@ -38,7 +38,7 @@ async def service(node: Node, name: ServiceName, *, timeout: float) -> Acknowled
 
 @operation(
     "forget.node",
-    scope="microos:node:write",
+    scope="microos:monitor:write",
     http="DELETE /nodes/{member}",
     show="node {member} is no longer listed as down",
 )

@@ -99,6 +99,7 @@ class StreamChecker:
             calls = node._kernel.calls
             left.update(calls.handlers.running_by_service())
             left.update(s._endpoint for peer in calls._all_peers() for s in peer.streams.values())
+        del left["microos.history"]  # Nodes archive their call statistics periodically.
         # Each client follows one member for as long as it runs.
         if left != Counter({"microos": clients, FEED: clients}):
             self.fail(

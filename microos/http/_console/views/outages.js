@@ -6,7 +6,7 @@ import { formatAge } from "../format.js";
 import { html } from "../html.js";
 import { ErrorMessage, NodeLink, StatusIcon } from "../widgets.js";
 
-const SCOPE = "microos:node:write";
+const SCOPE = "microos:monitor:write";
 
 // Removes a service or a node that won't return. `kind` is "service" or "node".
 export function ForgetButton({ kind, name }) {
