@@ -446,7 +446,7 @@ def test_the_time_range_survives_links_reloads_and_the_back_button(console: Cons
     with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
         select = page.get_by_label("Time range")
         select.select_option("3600")
-        page.get_by_role("link", name="Services", exact=True).first.click()
+        page.get_by_role("link", name=re.compile("^Services")).first.click()
         page.get_by_role("link", name="orders", exact=True).click()
         expect(page).to_have_url(f"{console.url}#/services/orders?range=3600")
         page.reload()
