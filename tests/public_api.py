@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from microos._base.exports import PUBLIC_MODULES
+from microos._base.exports import INTEGRATIONS, PUBLIC_MODULES
 
 SNAPSHOT = Path(__file__).with_name("exports.txt")
 MODULES = ("microos", *(f"microos.{name}" for name in sorted(PUBLIC_MODULES)))
@@ -23,7 +23,7 @@ def exports() -> dict[str, Any]:
     """Return every exported object by its dotted name."""
     return {
         f"{module}.{name}": getattr(import_module(module), name)
-        for module in MODULES
+        for module in (*MODULES, *INTEGRATIONS)
         for name in sorted(import_module(module).__all__)
     }
 

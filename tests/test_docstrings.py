@@ -42,7 +42,9 @@ def public_functions() -> dict[str, tuple[Any, type | None]]:
             for member in ("__init__", *members(cast(type, value))):
                 method = inspect.getattr_static(value, member, None)
                 method = getattr(method, "__func__", method)
-                if inspect.isfunction(method) and is_ours(method):
+                # Django documents the methods that its backends have to implement.
+                is_hook = "django" in value.__module__ and member != "__init__"
+                if inspect.isfunction(method) and is_ours(method) and not is_hook:
                     found.setdefault(method, (f"{name}.{member}", value))
     return {name: (function, owner) for function, (name, owner) in found.items()}
 

@@ -24,6 +24,7 @@ import msgspec
 import pytest
 
 import microos
+from microos._base.exports import INTEGRATIONS
 from microos._base.handle import Handle
 from microos.blocking import LazyNode
 from microos.router import SelectedInstance
@@ -93,7 +94,9 @@ def test_public_names_match_the_snapshot() -> None:
     assert len(microos.__all__) < FACADE_MAX
 
 
-@pytest.mark.parametrize("name", [name for name in MODULES if name.count(".") == 1])
+@pytest.mark.parametrize(
+    "name", [name for name in MODULES if name.count(".") == 1] + [*INTEGRATIONS]
+)
 def test_a_package_offers_only_its_exports(name: str) -> None:
     module = import_module(name)
     body = syntax_of(name).body
@@ -103,9 +106,10 @@ def test_a_package_offers_only_its_exports(name: str) -> None:
     assert [each for each in dir(module) if each[0] != "_"] == sorted(module.__all__)
     assert {each for each in defined if each[0] != "_"} <= {*module.__all__}
     if hasattr(module, "__path__"):
-        assert {each for each in vars(module) if each[0].isalpha()} <= {*module.__all__}
-        files = [path.name for path in Path(module.__path__[0]).glob("*.py")]
-        assert [file for file in files if file[0] != "_"] == []
+        public = {each.rpartition(".")[2] for each in INTEGRATIONS if each.startswith(f"{name}.")}
+        assert {each for each in vars(module) if each[0].isalpha()} <= {*module.__all__, *public}
+        files = [path.stem for path in Path(module.__path__[0]).glob("*.py")]
+        assert {file for file in files if file[0] != "_"} == public
 
 
 def test_every_public_name_has_a_docstring() -> None:
@@ -233,7 +237,7 @@ def test_examples_guides_and_behavior_tests_use_only_public_names() -> None:
         for pattern in patterns
         for path in sorted(ROOT.glob(pattern))
         for name in names_used_by(path)
-        if name not in exports() and name not in MODULES
+        if name not in exports() and name not in (*MODULES, *INTEGRATIONS)
     ]
 
     assert private == []
@@ -263,6 +267,10 @@ def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:
         f"for name, extra in {extras}.items():\n"
         "    try: globals()[name]()\n"
         "    except ImportError as error: assert f'the `{extra}` extra' in str(error), error\n"
+        "    else: raise AssertionError(name)\n"
+        "for name in ('django', 'fastapi', 'flask'):\n"
+        "    try: __import__(f'microos.http.{name}')\n"
+        "    except ImportError as error: assert f'the `{name}` extra' in str(error), error\n"
         "    else: raise AssertionError(name)"
     )
 

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from microos._base.exports import INTEGRATIONS
+
 ROOT = Path(__file__).parent.parent / "microos"
 
 # The required distributions. All others are optional.
@@ -67,7 +69,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
     for path in MODULES:
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
-                importers.setdefault((unit(path), top), set()).add(module(path))
+                package = module(path) if module(path) in INTEGRATIONS else unit(path)
+                importers.setdefault((package, top), set()).add(module(path))
     assert {top: names for top, names in importers.items() if len(names) > 1} == {}
 
 

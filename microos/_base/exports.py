@@ -22,8 +22,9 @@ def export_lazily(namespace: dict[str, Any]) -> None:
         if name not in namespace["__all__"]:
             # Support `microos.kv` without an explicit `import microos.kv`, so that attribute access
             # never depends on import order.
-            if package == "microos" and name in PUBLIC_MODULES:
-                return import_module(f"microos.{name}")
+            path = f"{package}.{name}"
+            if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
+                return import_module(path)
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         module, original = _imports(code)[name]
         try:
@@ -48,6 +49,11 @@ PUBLIC_MODULES = (
     *("auth", "config", "db", "discovery", "event", "kv"),
     *("log", "metrics", "monitor", "router", "sync", "trace"),
 )
+
+INTEGRATIONS = tuple(
+    f"microos.http.{name}" for name in ("django", "fastapi", "flask", "gunicorn", "starlette")
+)
+"""Public modules that load a web framework or the node as soon as they are imported."""
 
 
 def _imports(code: CodeType) -> dict[str, tuple[str, str]]:

@@ -14,7 +14,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import ceil
+from math import ceil, inf
 from typing import Any, Literal
 
 import msgspec
@@ -125,8 +125,21 @@ def json_response(
     return RawResponse(status, {"Content-Type": media_type, **HEADERS}, encode(content))
 
 
+def classify(error: Exception) -> tuple[ErrorKind, int]:
+    """Return the kind and status code of an error's class."""
+    return next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
+
+
+def retry_headers(error: Exception) -> dict[str, str]:
+    """Return a `Retry-After` header if the error is safe to retry and says when."""
+    delay = error.facts.get("retry_after") if isinstance(error, errors.UnavailableError) else None
+    if isinstance(delay, int | float) and 0 <= delay < inf:
+        return {"Retry-After": str(ceil(delay))}
+    return {}
+
+
 def error_response(error: Exception) -> RawResponse:
-    kind, status = next((kind, status) for of, kind, status in KINDS if isinstance(error, of))
+    kind, status = classify(error)
     error_type, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
     if not isinstance(error, errors.MicroosError):
         error_type = errors.RejectedError if kind == "rejected" else errors.UnavailableError
@@ -137,7 +150,6 @@ def error_response(error: Exception) -> RawResponse:
         message, _, path = str(error.__cause__).rpartition(" - at `$")
         details = [InvalidField(path.strip("`."), message)] if message else details
     failure = RequestFailure(kind, error_type.__name__, str(error), details)
-    response, delay = json_response({"error": failure}, status), facts.get("retry_after")
-    if kind == "unavailable" and isinstance(delay, int | float):
-        response.headers["Retry-After"] = str(ceil(delay))
+    response = json_response({"error": failure}, status)
+    response.headers.update(retry_headers(error))
     return response

@@ -1,6 +1,6 @@
 """Tracks the node and the call that the running code belongs to.
 
-    current_node()  1. the node whose handler is running (a context variable)
+    current_node()  1. the node whose handler or web request is running (a context variable)
                     2. the only open node in this process
                     3. the only `blocking.lazy` node, which is opened on demand
                     4. RuntimeError
@@ -116,6 +116,21 @@ def current_node() -> Any:
     if len(nodes) > 1:
         raise RuntimeError("multiple nodes are open in this process; pass the node explicitly")
     return next(iter(nodes))
+
+
+class using_node:
+    """Makes `node` the current node inside a `with` block, unless it is None."""
+
+    def __init__(self, node: Any) -> None:
+        self._node = node
+
+    def __enter__(self) -> None:
+        self._previous = _node.get()
+        _node.set(self._previous if self._node is None else self._node)
+
+    def __exit__(self, *_: object) -> None:
+        # Test fixtures may end a lifespan in another context, where a token would be invalid.
+        _node.set(self._previous)
 
 
 def register_node(node: Any) -> None:

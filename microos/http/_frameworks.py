@@ -1,0 +1,82 @@
+"""What the web framework integrations share: error responses, and finding the process's node.
+
+An application's responses use the status codes of the HTTP API (`_responses.py`), but they are read
+by the public rather than by operators, and the application's own code chose what to call. Only a
+rejection therefore reveals its message, and a service that is missing is a server error, not a 404.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from http import HTTPStatus
+from typing import Any
+
+from microos import blocking
+from microos._values import InvalidValueError
+from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
+from microos.http._responses import STATUSES, RawResponse, classify, encode, retry_headers
+from microos.service._current import lazy_nodes, nodes
+from microos.trace._web import _record_handled_exception
+
+logger = logging.getLogger("microos.http")
+
+DEPLOYMENT_FAULTS = ("unknown_endpoint", "cluster", "version", "no_data_dir", "bucket_kind")
+"""Reasons for a `RejectedError` that the HTTP client can't fix by changing its request."""
+
+_default_nodes: list[Any] = []
+"""Holds the node that `process_node` creates, because `lazy_nodes` only has weak references."""
+
+_default_lock = threading.Lock()
+
+
+def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
+    """Return the response for an error that is being handled, and log it if it is a failure."""
+    kind, status = classify(error)
+    chosen = getattr(error, "http_status", None)
+    if isinstance(chosen, int) and 400 <= chosen < 600:
+        status = chosen
+    elif isinstance(error, UnauthorizedError):
+        status = STATUSES.get(error.reason, status)
+    elif _is_deployment_fault(error):
+        status = 500
+
+    failure: dict[str, object] = {"kind": kind, "message": _phrase(status)}
+    if status >= 500:
+        logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
+        _record_handled_exception()
+    elif kind == "rejected":
+        failure.update(type=type(error).__name__, reason=error.reason, message=str(error))
+    headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
+    if status == 401:
+        headers["WWW-Authenticate"] = "Bearer"
+    return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
+
+
+def _is_deployment_fault(error: MicroosError) -> bool:
+    return (
+        type(error) is RejectedError
+        and error._origin != "application"
+        and (error.reason in DEPLOYMENT_FAULTS or isinstance(error.__cause__, InvalidValueError))
+    )
+
+
+def _phrase(status: int) -> str:
+    return next((each.phrase for each in HTTPStatus if each == status), "Error")
+
+
+def process_node() -> Any:
+    """Return the application's node with the blocking API, or a default node if it has none."""
+    if not (nodes or lazy_nodes):
+        with _default_lock:
+            if not lazy_nodes:
+                _default_nodes.append(blocking.lazy())
+    return _default_nodes[0] if _default_nodes else blocking.current_node()
+
+
+def open_if_available(node: Any) -> None:
+    """Open a lazy node ahead of its first use, unless the cluster is unreachable."""
+    try:
+        node._opened()
+    except UnavailableError as error:
+        logger.warning("cannot open the node yet, and will try again when it is used: %s", error)

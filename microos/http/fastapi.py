@@ -1,0 +1,59 @@
+"""The FastAPI integration: `install`, and dependencies that provide the node.
+
+app = FastAPI()
+install(app, stock)
+
+@app.post("/orders")
+async def order(order: Order, node: NodeDep) -> int:
+    return await node.call(take, order)
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from microos import blocking
+from microos._base.exports import dir_of_exports
+from microos._base.extras import missing_extra
+from microos._node.node import Node, current_node
+from microos._portal.proxy import handle_of
+
+try:
+    from fastapi import Depends
+
+    from microos.http.starlette import install
+except ImportError as error:
+    raise ImportError(missing_extra(__name__, "fastapi")) from error
+
+__all__ = ["BlockingNodeDep", "NodeDep", "get_node", "install"]
+__dir__ = dir_of_exports(globals())
+
+
+async def get_node() -> Node:
+    """Return the application's node. Tests can replace it in `app.dependency_overrides`.
+
+    This function never waits, so it can't be cancelled.
+
+    Raises:
+        RuntimeError: If the application's lifespan isn't running, and the process doesn't have
+            exactly one other node.
+    """
+    try:
+        return current_node()
+    except RuntimeError as error:
+        raise RuntimeError(
+            "the application has no open node; call install(app), and in tests either run the "
+            "lifespan (`with TestClient(app) as client`) or set app.dependency_overrides[get_node]"
+        ) from error
+
+
+NodeDep = Annotated[Node, Depends(get_node)]
+"""The annotation for a parameter of an `async def` route that receives the node."""
+
+
+async def _get_blocking_node(node: NodeDep) -> object:
+    return getattr(handle_of(node), "_for_threads", node)  # A test may have substituted a fake.
+
+
+BlockingNodeDep = Annotated[blocking.Node, Depends(_get_blocking_node)]
+"""The annotation for a parameter of a `def` route, which receives the node's blocking API."""

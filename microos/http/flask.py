@@ -1,0 +1,101 @@
+"""The Flask extension.
+
+app = Flask(__name__)
+node = Microos(app, stock).node
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from typing import Any
+
+from microos import blocking
+from microos._base.exports import dir_of_exports
+from microos._base.extras import missing_extra
+from microos.errors import MicroosError
+from microos.http._frameworks import open_if_available, public_response
+from microos.service._current import nodes, using_node
+from microos.service._service import Service
+from microos.trace._web import WsgiTracingMiddleware
+
+try:
+    from flask import Flask, Response, request
+except ImportError as error:
+    raise ImportError(missing_extra(__name__, "flask")) from error
+
+__all__ = ["Microos"]
+__dir__ = dir_of_exports(globals())
+
+
+class Microos:
+    """A Flask extension that runs a node in each worker process.
+
+    The node opens at a worker's first request, or earlier if you use it, and stops when the worker
+    exits. Nothing is started on import, so the extension is safe with `gunicorn --preload`.
+    Requests are traced, and microos errors that the application doesn't handle become HTTP error
+    responses.
+
+    Args:
+        app: The application. With an application factory, leave it out and call `init_app` later.
+        services: The services that each worker provides.
+        options: Keyword arguments for `microos.blocking.lazy`, such as `settings` or `client`.
+
+    Raises:
+        SettingsError: If the settings are invalid.
+
+    Example:
+        >>> from flask import Flask
+        >>> from microos.http.flask import Microos
+        >>> extension = Microos(microos.Service("stock"))
+        >>> extension.init_app(Flask("shop"))
+        >>> extension.node
+        <Node, not open yet>
+    """
+
+    def __init__(
+        self, app: Flask | Service | None = None, *services: Service, **options: Any
+    ) -> None:
+        if isinstance(app, Service):
+            app, services = None, (app, *services)
+        self.node: blocking.LazyNode = blocking.lazy(*services, **options)
+        """The current process's node, which you can keep in a global variable."""
+        self._process_id = 0
+        """The process that has served a request, which a forked worker can tell from itself."""
+        if app is not None:
+            self.init_app(app)
+
+    def init_app(self, app: Flask) -> None:
+        """Set up an application, and register the extension as `app.extensions["microos"]`.
+
+        Args:
+            app: The application. Several applications can share the extension and its node.
+
+        Raises:
+            RuntimeError: If the application already has this extension.
+        """
+        if "microos" in app.extensions:
+            raise RuntimeError(f"the application {app.name!r} already has a Microos extension")
+        if MicroosError not in app.error_handler_spec[None][None]:
+            app.register_error_handler(MicroosError, _handle_error)
+        app.extensions["microos"] = self
+        traced: Any = app.wsgi_app
+        if not isinstance(traced, WsgiTracingMiddleware):
+            traced = WsgiTracingMiddleware(traced)
+
+        def wsgi_app(environment: Any, start_response: Any) -> Iterable[bytes]:
+            # Try only once, so that an outage doesn't delay the views that don't need the node.
+            if self._process_id != os.getpid():
+                self._process_id = os.getpid()
+                open_if_available(self.node)
+            opened = self.node._node  # type: ignore[attr-defined]
+            with using_node(opened if opened in nodes else None):
+                body: Iterable[bytes] = traced(environment, start_response)
+                return body
+
+        app.wsgi_app = wsgi_app  # type: ignore[method-assign, assignment]
+
+
+def _handle_error(error: MicroosError) -> Response:
+    found = public_response(error, request.method, request.path)
+    return Response(found.body, found.status, found.headers)

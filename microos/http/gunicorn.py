@@ -1,0 +1,31 @@
+"""A gunicorn configuration that opens each worker's `blocking.lazy` node as soon as it boots.
+
+    gunicorn shop:app --config python:microos.http.gunicorn
+
+If you have a `gunicorn.conf.py`, import `post_worker_init` into it instead.
+"""
+
+from __future__ import annotations
+
+from microos._base.exports import dir_of_exports
+from microos.http._frameworks import open_if_available, process_node
+from microos.service._current import lazy_nodes, nodes
+
+__all__ = ["post_worker_init"]
+__dir__ = dir_of_exports(globals())
+
+
+def post_worker_init(worker: object) -> None:
+    """Join the cluster before the worker serves its first request.
+
+    An idle worker can then serve calls, and take over the data of the worker that it replaces. If
+    the cluster is unreachable, the worker starts anyway and connects on first use, because gunicorn
+    shuts down the whole server when a worker fails to boot.
+
+    Args:
+        worker: The gunicorn worker, which has loaded a WSGI application.
+    """
+    if not (nodes or lazy_nodes):
+        process_node()  # Django's backends need no explicit node.
+    for node in list(lazy_nodes):
+        open_if_available(node)

@@ -1,0 +1,138 @@
+"""The Starlette integration, which FastAPI applications use through `microos.http.fastapi`.
+
+    lifespan   open the node ─▶ the application's own lifespan ─▶ stop the node
+    request    tracing ─▶ errors ─▶ the application's middleware ─▶ errors ─▶ its handlers ─▶ route
+
+Errors are mapped by middleware rather than by an exception handler, so that the application's
+handlers always come first. The inner instance lets middleware such as CORS process the response,
+and the outer one covers errors that the middleware itself raises.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import trio
+
+from microos import aio
+from microos._base.exports import dir_of_exports
+from microos._base.extras import missing_extra
+from microos._node.open import open as open_under_trio
+from microos.errors import MicroosError
+from microos.http._frameworks import public_response
+from microos.service._current import using_node
+from microos.service._service import Service
+from microos.trace._web import AsgiTracingMiddleware
+
+try:
+    from starlette.applications import Starlette
+    from starlette.middleware import Middleware
+    from starlette.responses import Response
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+except ImportError as error:
+    raise ImportError(missing_extra(__name__, "http")) from error
+
+__all__ = ["install"]
+__dir__ = dir_of_exports(globals())
+
+
+def install(app: Starlette, *services: Service, **options: Any) -> None:
+    """Run a node with a FastAPI or Starlette application.
+
+    The node opens before the application's own lifespan starts and stops after it has ended. In
+    between, it is available as `microos.current_node()` and as `app.state.microos`. Requests are
+    traced, and microos errors that the application doesn't handle become HTTP error responses.
+
+    Args:
+        app: The application, which must not have started yet.
+        services: The services that each worker provides.
+        options: Keyword arguments for `microos.aio.open`, such as `settings` or `client`.
+
+    Raises:
+        RuntimeError: If the application has already started, or `install` was called for it before.
+
+    Example:
+        >>> from fastapi import FastAPI
+        >>> from microos.http.fastapi import install
+        >>> app = FastAPI()
+        >>> install(app, microos.Service("orders"), client=True)
+    """
+    inspect.signature(aio.open).bind(*services, **options)  # Report a misspelled option now.
+    if app.middleware_stack is not None or hasattr(app.state, "microos"):
+        raise RuntimeError("call install() only once for each application, before it starts")
+    app.state.microos = None
+    own_lifespan, build = app.router.lifespan_context, app.build_middleware_stack
+
+    @asynccontextmanager
+    async def lifespan(started: Any) -> AsyncIterator[Any]:
+        open_node = open_under_trio if trio.lowlevel.in_trio_run() else aio.open
+        async with open_node(*services, **options) as node:
+            app.state.microos = node
+            try:
+                with using_node(node):
+                    async with own_lifespan(started) as state:
+                        yield state
+            finally:
+                app.state.microos = None
+
+    def build_middleware_stack() -> ASGIApp:
+        # Starlette builds the stack on startup, when all middleware and mounts have been added.
+        _map_errors(app)
+        if all(each.cls is not AsgiTracingMiddleware for each in app.user_middleware):  # type: ignore[comparison-overlap]
+            app.user_middleware.insert(0, Middleware(AsgiTracingMiddleware))
+        app.user_middleware.insert(0, Middleware(_CurrentNodeMiddleware, app))
+        return build()
+
+    app.router.lifespan_context = lifespan
+    app.build_middleware_stack = build_middleware_stack  # type: ignore[method-assign]
+
+
+def _map_errors(app: Starlette) -> None:
+    """Add the error middleware to an application and to those that are mounted in it.
+
+    A mounted application would otherwise respond with 500 before the error reached its parent.
+    """
+    errors = Middleware(_ErrorMiddleware)
+    app.user_middleware = [errors, *app.user_middleware, errors]
+    for route in app.routes:
+        if isinstance(mounted := getattr(route, "app", None), Starlette):
+            _map_errors(mounted)
+
+
+class _CurrentNodeMiddleware:
+    """Makes `current_node()` unambiguous in a process with several nodes, such as a test."""
+
+    def __init__(self, app: ASGIApp, owner: Starlette) -> None:
+        self._app = app
+        self._state = owner.state
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with using_node(self._state.microos):
+            await self._app(scope, receive, send)
+
+
+class _ErrorMiddleware:
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        can_respond = scope["type"] == "http"
+
+        async def send_and_note(message: Message) -> None:
+            nonlocal can_respond
+            can_respond = False
+            await send(message)
+
+        try:
+            await self._app(scope, receive, send_and_note)
+        except Exception as raised:
+            error: BaseException = raised
+            while isinstance(error, BaseExceptionGroup) and not error.split(MicroosError)[1]:
+                error = error.exceptions[0]  # Concurrent calls in a task group often fail together.
+            if not (can_respond and isinstance(error, MicroosError)):
+                raise
+            found = public_response(error, scope["method"], scope["path"])
+            await Response(found.body, found.status, found.headers)(scope, receive, send)
