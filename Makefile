@@ -93,6 +93,7 @@ lint: $(READY) .venv/group-test-all .venv/group-format .venv/group-types node_mo
 	$(NODE) node_modules/.bin/prettier --check $(WEB)
 	$(NODE) node_modules/.bin/eslint $(WEB)
 	$(BIN)/mypy
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin microos
 	$(BIN)/pyright tests/service/typed_calls.py
 	$(BIN)/lint-imports --no-cache
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import sys
+import tempfile
 from collections.abc import Iterator
 from importlib.util import find_spec
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 from hypothesis import settings
 
 from microos import log
+from microos._base.platform import raise_descriptor_limit
 from microos.log import _output as output
 from tests.servers.databases import DATABASES, running
 from tests.servers.programs import extend_path
@@ -34,9 +36,19 @@ def pytest_configure(config: pytest.Config) -> None:
     """Keep nodes' Unix sockets (`_net/local.py`) in a per-run directory, and enable Ctrl-C."""
     # Shells start background jobs with SIGINT ignored, which child processes would inherit.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    folder = TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
+    raise_descriptor_limit()
+    if sys.platform == "darwin":  # Its default leaves too little room for the paths of sockets.
+        os.environ["TMPDIR"] = tempfile.tempdir = os.path.realpath("/tmp")
+    folder = tempfile.TemporaryDirectory(prefix="microos-run-", ignore_cleanup_errors=True)
     os.environ["XDG_RUNTIME_DIR"] = folder.name
     config.add_cleanup(folder.cleanup)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip tests that need Linux on other systems, and under `tests/without_linux`."""
+    for mark in item.iter_markers("linux"):
+        if sys.platform != "linux" or not hasattr(os, "fdatasync"):
+            pytest.skip(f"needs Linux for {mark.args[0]}")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -34,6 +34,7 @@ EXEMPT = {
     "_base/shared_state.py": ("*", "a lock between threads; uncontended in the simulator"),
     "_node/deferred.py": ("*", "a lock that only guards imports"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
+    "_base/platform.py": ("*", "the real operating system"),
     "_base/forks.py": ("*", "real processes"),
     "_portal/": ("*", "real threads; the simulator has its own adapters"),
     "_cluster/data_path/event_loop.py": (

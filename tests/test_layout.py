@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -85,6 +87,52 @@ def test_few_modules_import_ssl_or_x509(name: str, importers: set[str]) -> None:
     found = {module(p) for p in MODULES if any(f"{i}.".startswith(f"{name}.") for i in imports(p))}
 
     assert found == importers
+
+
+# The members of these modules that Linux and macOS both have, with the same meaning.
+PORTABLE = {
+    "fcntl": "flock LOCK_EX LOCK_NB LOCK_SH LOCK_UN",
+    "resource": "getrlimit RLIMIT_NOFILE RLIM_INFINITY",
+    "select": "select poll POLLIN POLLOUT",
+}
+PLATFORM_SPECIFIC = re.compile(
+    r"""
+    sys\.platform | platform\.system | os\.name | ctypes\..* | .*\.setsockopt
+    | os\.(f(data)?sync | posix_f.* | p(read|write)v | (mem|event|pid|timer)fd.* | sched_.* | pipe2
+        | waitid | sysconf | getrandom | splice | unshare | setns | O_(DIRECT|PATH|TMPFILE|D?SYNC))
+    | socket\.((TCP_(?!NODELAY)|MSG_|IP_|SO_(?!ERROR|LINGER|REUSEADDR)).* | SOCK_(CLOEXEC|NONBLOCK))
+    | signal\.(sig(timedwait|waitinfo) | pidfd.* | SIG(RT.*|PWR)) | time\.CLOCK_.*
+    | /(proc|sys|dev/(shm|full))(/.*)?
+    """,
+    re.VERBOSE,
+)
+
+
+def test_platform_differences_are_confined_to_one_module() -> None:
+    def is_specific(name: str) -> bool:
+        owner, _, member = name.partition(".")
+        if owner in PORTABLE and member in dir(import_module(owner)):
+            return member not in PORTABLE[owner].split()
+        return PLATFORM_SPECIFIC.fullmatch(name) is not None
+
+    def names(path: Path) -> Iterator[str]:
+        yield from imports(path)
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Attribute):
+                yield f"{getattr(node.value, 'id', '')}.{node.attr}"
+            elif isinstance(node, ast.Constant) and str(node.value).startswith("/"):
+                yield str(node.value)
+
+    found = {module(path): set(filter(is_specific, names(path))) for path in MODULES}
+
+    assert found.pop("microos._base.platform")
+    assert {name: uses for name, uses in found.items() if uses} == {}, "use _base/platform.py"
+
+
+def test_file_names_differ_in_more_than_case() -> None:
+    paths = [str(path).casefold() for path in ROOT.rglob("*")]
+
+    assert len(set(paths)) == len(paths), "macOS's file system would merge these files"
 
 
 @pytest.mark.parametrize("word", ["utils", "common", "base", "misc", "manager", "helpers"])

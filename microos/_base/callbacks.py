@@ -1,5 +1,30 @@
-"""The default for optional callbacks."""
+"""Running callbacks: the default for optional ones, and awaiting one in another context."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Generator
+from contextvars import Context
+from types import coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def do_nothing(*_: object) -> None:
     """Accept and ignore any positional arguments."""
+
+
+@coroutine
+def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    """Await `running` in `context`, which is cheaper than starting a task for it."""
+    step: Any = running.send
+    value = None
+    while True:
+        try:
+            message = context.run(step, value)
+        except StopIteration as ended:
+            return ended.value  # type: ignore[no-any-return]
+        try:
+            step, value = running.send, (yield message)
+        except BaseException as error:
+            step, value = running.throw, error

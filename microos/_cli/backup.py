@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from microos._base.limits import MIB
+from microos._base.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.target import CommandTarget, click
 from microos.errors import StorageError
@@ -28,7 +29,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
                     written.write(piece)
                     size += len(piece)
             written.flush()
-            os.fsync(written.fileno())
+            sync_file(written.fileno())
         part.replace(file)
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error

@@ -21,6 +21,7 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
+from microos._base.platform import interface_addresses
 from microos._base.types import (
     Address,
     PortRange,
@@ -33,7 +34,7 @@ from microos._base.types import (
 from microos._cluster.diagnostics import AddressGuessed, AwaitingPort, RandomPortChosen
 from microos._cluster.runtime import Runtime
 from microos._net.network import Network, StreamListener, UdpSocket
-from microos._net.system import SystemNetwork, interface_addresses, source_address
+from microos._net.system import SystemNetwork, source_address
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
 

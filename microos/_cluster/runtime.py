@@ -20,6 +20,7 @@ import trio
 
 from microos._base.clock import Clock, SystemClock
 from microos._base.handle import run_inline
+from microos._base.platform import raise_descriptor_limit
 from microos._base.types import RandomSource
 from microos._net.network import Network
 from microos._net.system import SystemNetwork
@@ -100,6 +101,7 @@ def system(
                         diagnostic,
                     )
 
+    raise_descriptor_limit()
     return Runtime(
         clock=clock,
         random=stream,

@@ -2,11 +2,12 @@
 
     DATA_DIR/control.sock                        for a node with a data directory
     $XDG_RUNTIME_DIR/microos/LABEL-HOST:PORT     for other nodes, or a symlink to the above
-    /tmp/microos-UID/LABEL-HOST:PORT             the same, if XDG_RUNTIME_DIR isn't set
+    $TMPDIR/microos-UID/LABEL-HOST:PORT          if XDG_RUNTIME_DIR is unset or too long
+    /tmp/microos-UID/LABEL-HOST:PORT             if TMPDIR is also unset or too long
 
-LABEL is the hash of the cluster label. The last two directories are accessible only to their owner,
-so the CLI can trust any sockets that it finds there. `system.py` additionally checks the peer's
-credentials.
+LABEL is the hash of the cluster label. The last three directories are accessible only to their
+owner, so the CLI can trust any sockets that it finds there. On Linux, `system.py` additionally
+checks the peer's credentials.
 """
 
 from __future__ import annotations
@@ -20,9 +21,13 @@ from pathlib import Path
 
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
+from microos._base.platform import SOCKET_PATH_MAX
 from microos._base.types import DEFAULT_NODE
 
 NAME = "control.sock"
+
+LONGEST_ENTRY = "01234567-[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535"
+"""The longest file name of a socket whose node advertises an IP address."""
 
 
 class LocalSocket:
@@ -45,7 +50,7 @@ class LocalSocket:
                 self.socket = self._bind(path)
                 self._link(entry, path)
                 return
-        self.socket = self._bind(private_directory() / entry)
+        self.socket = self._bind(private_directory(entry) / entry)
 
     def _bind(self, path: Path) -> socket.socket:
         path.unlink(missing_ok=True)  # Remove any stale socket left by a killed process.
@@ -65,7 +70,7 @@ class LocalSocket:
     def _link(self, entry: str, path: Path) -> None:
         """Add a symlink so that the CLI can find the socket without an explicit `--node` path."""
         with suppress(OSError):
-            link = private_directory() / entry
+            link = private_directory(entry) / entry
             link.unlink(missing_ok=True)
             link.symlink_to(path)
             self._files.append(link)
@@ -116,16 +121,22 @@ def _entry(cluster: str, address: str) -> str:
     return f"{label_hash(cluster):08x}-{address}"
 
 
-def private_directory() -> Path:
-    """Return the current user's private runtime directory, creating it if necessary."""
+def private_directory(socket_name: str = "") -> Path:
+    """Return the current user's private runtime directory, creating it if necessary.
+
+    Args:
+        socket_name: The name of a Unix socket that the directory's path must leave room for.
+    """
     for directory in _candidates():
+        if socket_name and not _fits(directory / socket_name):
+            continue
         with suppress(OSError):
             directory.mkdir(mode=0o700, exist_ok=True)
         if _is_private(directory):
             return directory
     raise PermissionError(
-        f"{_candidates()[-1]} cannot be created or is accessible to other users; "
-        "remove it, or set XDG_RUNTIME_DIR to a private directory"
+        f"{_candidates()[-1]} cannot be created, is accessible to other users, or leaves no room "
+        "for a socket's name; remove it, or set XDG_RUNTIME_DIR to a private directory"
     )
 
 
@@ -135,9 +146,16 @@ def _private_directories() -> list[Path]:
 
 
 def _candidates() -> list[Path]:
-    own = Path(os.environ.get("TMPDIR") or "/tmp", f"microos-{os.geteuid()}")
-    runtime = os.environ.get("XDG_RUNTIME_DIR")
-    return [Path(runtime, "microos"), own] if runtime else [own]
+    name = f"microos-{os.geteuid()}"
+    found = [Path(runtime, "microos")] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
+    found.append(Path(os.environ.get("TMPDIR") or "/tmp", name))
+    if not _fits(found[-1] / LONGEST_ENTRY):  # On macOS, TMPDIR alone takes 49 bytes.
+        found.append(Path("/tmp", name))
+    return found
+
+
+def _fits(socket_path: Path) -> bool:
+    return len(os.fsencode(socket_path)) <= SOCKET_PATH_MAX
 
 
 def _is_private(directory: Path) -> bool:

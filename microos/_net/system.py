@@ -18,7 +18,6 @@ import os
 import resource
 import socket
 import struct
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -27,7 +26,7 @@ from pathlib import Path
 
 import trio
 
-from microos._base import limits
+from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._base.types import Address
 from microos._net.network import LOCAL, Buffer
@@ -39,9 +38,6 @@ RECEIVE_BUFFER = 4 * limits.MIB
 """Size of the kernel's UDP receive buffer, which absorbs traffic while the event loop is busy."""
 
 DISCARD_PORT = 9
-
-SIOCGIFADDR = 0x8915
-"""The Linux ioctl that returns an interface's address in a `struct ifreq` (netdevice(7))."""
 
 BACKLOG = 128
 EXHAUSTED_BACKOFF = 0.1
@@ -60,12 +56,7 @@ ROOT = 0
 UNACKNOWLEDGED_MAX = 2
 """Consecutive TCP retransmissions or window probes after which a connection is stalled."""
 
-_TCP_INFO = struct.Struct("xxBB")
-"""`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info`; see linux/tcp.h."""
-
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
-_CREDENTIALS = struct.Struct("iII")
-"""The PID, UID and GID in `struct ucred`; see unix(7)."""
 
 
 class SystemUdp:
@@ -122,7 +113,7 @@ class SystemStream:
         sock.setblocking(False)
         if sock.family != socket.AF_UNIX:
             # `PeerLink` already coalesces frames, so Nagle's algorithm would only add latency.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            platform.try_socket_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._sock = sock
         self.peer = peer
 
@@ -180,14 +171,8 @@ class SystemStream:
 
     def is_stalled(self) -> bool:
         # TCP_USER_TIMEOUT wouldn't work here, because it also aborts a connection whose peer is
-        # alive but not reading. On other platforms, we rely on TCP's retransmission timeout.
-        if sys.platform != "linux":
-            return False
-        try:
-            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        except OSError:
-            return False
-        return bool(max(_TCP_INFO.unpack(info)) >= UNACKNOWLEDGED_MAX)
+        # alive but not reading.
+        return platform.unacknowledged_attempts(self._sock) >= UNACKNOWLEDGED_MAX
 
     async def aclose(self) -> None:
         _close(self._sock)
@@ -198,7 +183,9 @@ class SystemStream:
 
     def abort(self) -> None:
         if self._sock.fileno() >= 0:
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+            platform.try_socket_option(
+                self._sock, socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE
+            )
             _close(self._sock)
 
     def _require_open(self) -> None:
@@ -240,17 +227,18 @@ class SystemListener:
                 await trio.sleep(EXHAUSTED_BACKOFF if error.errno in _EXHAUSTED else 0.0)
                 continue
             if sock.family == socket.AF_UNIX:
-                if not _is_own_user(sock):
+                # If the user is unknown, the permissions of the socket and its directory suffice.
+                if platform.peer_user_id(sock) not in (None, ROOT, os.geteuid()):
                     sock.close()
                     continue
+            elif source is None:  # macOS omits the address if the peer has already disconnected.
+                sock.close()
+                continue
             elif _exceeds_descriptor_budget(sock.fileno()):
                 sock.close()
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             close_in_children(sock, socket.socket.close)
-            try:
-                return SystemStream(sock, _address(source))
-            except OSError:
-                sock.close()  # The peer reset the connection before it was accepted.
+            return SystemStream(sock, _address(source))
 
     def close(self) -> None:
         _close(self._sock)
@@ -286,7 +274,7 @@ class SystemNetwork:
     async def udp(self, address: Address) -> SystemUdp:
         await trio.lowlevel.checkpoint()
         with _new_socket(address, socket.SOCK_DGRAM) as sock:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+            platform.grow_receive_buffer(sock, RECEIVE_BUFFER)
             sock.bind((address.host, address.port))
             return SystemUdp(sock)
 
@@ -298,9 +286,9 @@ class SystemNetwork:
     async def listen(self, address: Address) -> SystemListener:
         await trio.lowlevel.checkpoint()
         with _new_socket(address, socket.SOCK_STREAM) as sock:
-            # On Linux, SO_REUSEADDR allows rebinding immediately after a restart, but not while
+            # SO_REUSEADDR allows rebinding immediately after a restart, but not while
             # another socket is listening on the address.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            platform.try_socket_option(sock, socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind((address.host, address.port))
             sock.listen(BACKLOG)
             return SystemListener(sock)
@@ -334,19 +322,6 @@ def source_address(destination: str) -> str:
         probe.connect((destination.encode(), DISCARD_PORT))
         return str(probe.getsockname()[0])
     return ""
-
-
-def interface_addresses() -> list[str]:
-    """Return the primary IPv4 address of each network interface. Only Linux reports any."""
-    import fcntl  # Imported lazily, because only hosts without a default route get here.
-
-    found = []
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex() if sys.platform == "linux" else ():
-            with suppress(OSError):
-                request = fcntl.ioctl(probe, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                found.append(socket.inet_ntoa(request[20:24]))
-    return found
 
 
 def _count_threads(name: str) -> int:
@@ -389,7 +364,7 @@ def _new_socket(address: Address, kind: socket.SocketKind) -> Iterator[socket.so
     close_in_children(sock, socket.socket.close)
     sock.setblocking(False)
     if family == socket.AF_INET6:
-        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        platform.try_socket_option(sock, socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
     try:
         yield sock
     except BaseException:
@@ -418,15 +393,6 @@ def _exceeds_descriptor_budget(descriptor: int) -> bool:
     """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and descriptor >= limit - limits.DESCRIPTORS_RESERVED
-
-
-def _is_own_user(sock: socket.socket) -> bool:
-    """Return whether the process at the other end of a Unix socket runs as this user or as root."""
-    if not hasattr(socket, "SO_PEERCRED"):
-        return True  # Rely on the permissions of the socket and its directory instead.
-    found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, user, _ = _CREDENTIALS.unpack(found)
-    return user in (ROOT, os.geteuid())
 
 
 def _address(

@@ -17,14 +17,12 @@ This module is imported only if the cluster has a secret.
 
 from __future__ import annotations
 
-import os
 import ssl
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from microos._base.platform import private_file
 from microos._net.certificates import (
     SERIAL_BITS,
     ca_certificate,
@@ -112,7 +110,8 @@ class TlsContext:
         trusted = b"".join(
             ca_certificate(seed, id).public_bytes(Encoding.DER) for id, seed in seeds.items()
         )
-        with _pem_file(certificate + private) as path:
+        # The `ssl` module can load private keys only from files.
+        with private_file(certificate + private) as path:
             return {server: _context(server, path, trusted) for server in (False, True)}
 
 
@@ -130,24 +129,6 @@ def _context(server: bool, chain: str, trusted: bytes) -> ssl.SSLContext:
         # key is rotated out.
         context.num_tickets = 0
     return context
-
-
-@contextmanager
-def _pem_file(data: bytes) -> Iterator[str]:
-    """Write data to a temporary file, in memory if possible, and yield its path.
-
-    The `ssl` module can load private keys only from files.
-    """
-    if hasattr(os, "memfd_create"):
-        with os.fdopen(os.memfd_create("microos"), "wb") as file:
-            file.write(data)
-            file.flush()
-            yield f"/proc/self/fd/{file.fileno()}"
-    else:
-        with tempfile.NamedTemporaryFile() as named:  # Mode 0600, and deleted on exit.
-            named.write(data)
-            named.flush()
-            yield named.name
 
 
 class OpenSslSession:

@@ -14,7 +14,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from traceback import walk_tb
@@ -113,6 +113,9 @@ def _unshare(loop: Any) -> None:
     would unregister the wake-up socket for both processes, and the parent would stop receiving
     results from its node.
     """
+    # A child doesn't inherit a kqueue. Closing it later could hit the descriptor of its successor.
+    with suppress(OSError):
+        loop._selector.close()
     loop._selector = selectors.DefaultSelector()
     loop._ssock.close()
     loop._csock.close()

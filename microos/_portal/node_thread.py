@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import select
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -11,6 +9,7 @@ from typing import Any
 
 import trio
 
+from microos._base.platform import missing_selector
 from microos._portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError
 
@@ -22,12 +21,12 @@ def check_system() -> None:
     """Check that a node can run in this process.
 
     Raises:
-        SettingsError: If a library such as gevent has monkey-patched away `select.epoll`.
+        SettingsError: If a library such as gevent has monkey-patched away trio's I/O selector.
     """
-    if sys.platform == "linux" and not hasattr(select, "epoll"):
+    if selector := missing_selector():
         raise SettingsError(
             [
-                "microos requires select.epoll, which was removed by gevent or eventlet "
+                f"microos requires {selector}, which was removed by gevent or eventlet "
                 "monkey-patching; use threaded workers (gunicorn -k gthread) or an asyncio server"
             ]
         )

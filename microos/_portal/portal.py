@@ -25,7 +25,7 @@ from weakref import finalize
 import trio
 
 from microos._base import forks, limits
-from microos._base.contexts import in_context
+from microos._base.callbacks import in_context
 from microos._base.handle import context_for_node
 from microos._base.task_pool import TaskPool
 from microos.errors import MicroosError, NoQuorumError, UncertainError

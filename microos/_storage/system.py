@@ -28,6 +28,7 @@ from weakref import finalize
 import outcome
 import trio
 
+from microos._base import platform
 from microos._base.forks import close_in_children
 from microos._storage.disk import Buffer
 from microos.errors import StorageError
@@ -36,11 +37,8 @@ LOCK = "lock"
 LOCK_SIZE = 200
 """An upper bound on the size of the lock file, which holds a PID and a fingerprint."""
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""A random ID that changes whenever this machine boots (Linux; see random(4))."""
-
 BUFFERS_MAX = 512
-"""Buffers per pwritev call. Linux allows 1024."""
+"""Buffers per pwritev call. Linux and macOS allow 1024."""
 
 ZEROS = 64 * 1024
 
@@ -102,7 +100,7 @@ class SystemDisk:
         return await self._run(lambda: sorted(n for n in os.listdir(self._directory) if n != LOCK))
 
     async def sync(self) -> None:
-        await self._run(partial(os.fsync, self._directory))
+        await self._run(partial(platform.sync_file, self._directory))
 
     async def space(self) -> tuple[float, float]:
         found = await self._run(partial(os.fstatvfs, self._directory))
@@ -191,7 +189,7 @@ class SystemFile:
         await self._run(partial(_write, self._descriptor, data, offset, sync))
 
     async def sync(self) -> None:
-        await self._run(partial(os.fdatasync, self._descriptor))
+        await self._run(partial(platform.sync_file, self._descriptor, data_only=True))
 
     async def size(self) -> int:
         return await self._run(lambda: os.fstat(self._descriptor).st_size)
@@ -349,9 +347,7 @@ def _lock_fingerprint(lock: int) -> bytes:
     have locked a copy of the file, or locked the same file from another machine. Comparing
     fingerprints detects both cases. The fingerprint is empty if the system has no boot ID.
     """
-    try:
-        boot = BOOT_ID.read_text().strip()
-    except OSError:
+    if not (boot := platform.boot_id()):
         return b""
     found = os.fstat(lock)
     return f"{boot} {found.st_dev} {found.st_ino}\n".encode()
@@ -378,14 +374,14 @@ def _read(descriptor: int, offset: int, size: int) -> bytes:
 def _write(descriptor: int, data: Sequence[Buffer], offset: int, sync: bool) -> None:
     views = [memoryview(part).cast("B") for part in data if len(part)]
     while views:
-        written = os.pwritev(descriptor, views[:BUFFERS_MAX], offset)
+        written = platform.write_at(descriptor, views[:BUFFERS_MAX], offset)
         offset += written
         while views and written >= len(views[0]):
             written -= len(views.pop(0))
         if written:
             views[0] = views[0][written:]
     if sync:
-        os.fdatasync(descriptor)
+        platform.sync_file(descriptor, data_only=True)
         if not os.fstat(descriptor).st_nlink:  # Another process has deleted the file.
             raise FileNotFoundError(errno.ENOENT, "the file was deleted")
 
@@ -394,13 +390,8 @@ def _resize(descriptor: int, size: int, allocate: bool) -> None:
     old = os.fstat(descriptor).st_size
     if size <= old or not allocate:
         os.ftruncate(descriptor, size)
-        return
-    try:
-        os.posix_fallocate(descriptor, old, size - old)
-    except OSError as error:
-        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-            raise
-        # The file system doesn't support fallocate, so allocate the blocks by writing zeros.
+    elif not platform.preallocate(descriptor, old, size - old):
+        # Writing zeros allocates the blocks too.
         for offset in range(old, size, ZEROS):
             _write(descriptor, [bytes(min(ZEROS, size - offset))], offset, False)
 

@@ -1,23 +1,21 @@
 """Process metrics: CPU time, memory, file descriptors, threads and garbage collection.
 
-The metric names are the same as in prometheus_client, so existing dashboards work unchanged. Most
-values are read from /proc, and are omitted if /proc isn't available.
+The metric names are the same as in prometheus_client, so existing dashboards work unchanged. Values
+that the platform doesn't provide are omitted.
 
-Source: proc(5); https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics
+Source: https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics
 """
 
 from __future__ import annotations
 
 import gc
-import os
 import resource
 import time
 from collections.abc import Iterator
 from functools import cache
 
+from microos._base import platform
 from microos._telemetry.metric_registry import MetricFamily, Sample
-
-_PAGE, _TICKS = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 
 
 class _GcPauses:
@@ -48,18 +46,6 @@ def cpu_time() -> float:
     return time.process_time()
 
 
-def memory() -> int:
-    """Return the resident set size in bytes.
-
-    If /proc isn't available, the peak resident set size is returned instead.
-    """
-    try:
-        with open("/proc/self/statm", encoding="utf-8") as file:
-            return int(file.read().split()[1]) * _PAGE
-    except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-
-
 @cache
 def microos_version() -> str:
     """Return the installed version of microos."""
@@ -71,7 +57,7 @@ def microos_version() -> str:
 def collect() -> Iterator[MetricFamily]:
     """Yield a snapshot of the process metrics."""
     yield _family("process_cpu_seconds", "counter", "Total CPU time used, in seconds.", cpu_time())
-    yield from _proc_families()
+    yield from _system_families()
     for key, help in (
         ("collections", "Number of garbage collections."),
         ("collected", "Objects freed by the garbage collector."),
@@ -84,36 +70,31 @@ def collect() -> Iterator[MetricFamily]:
     yield _family("python_gc_pause_seconds", "counter", help, _pauses.seconds)
 
 
-def _proc_families() -> Iterator[MetricFamily]:
-    try:
-        with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
-            # The command name is in parentheses and may contain spaces.
-            fields = file.read().rpartition(")")[2].split()
-        open_files = len(os.listdir("/proc/self/fd"))
-        booted = _boot_time()
-    except OSError:
-        return
+def _system_families() -> Iterator[MetricFamily]:
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    threads, started, size = (int(fields[number - 3]) for number in (20, 22, 23))
+    usage = platform.process_usage()
     for name, help, value in (
-        ("process_open_fds", "Number of open file descriptors.", open_files),
+        ("process_open_fds", "Number of open file descriptors.", platform.open_descriptors()),
         ("process_max_fds", "Maximum number of open file descriptors.", files_max),
-        ("process_resident_memory_bytes", "Resident memory size, in bytes.", memory()),
+        (
+            "process_resident_memory_bytes",
+            "Resident memory size, in bytes.",
+            platform.resident_memory(),
+        ),
         (
             "process_start_time_seconds",
             "Process start time, in seconds since the Unix epoch.",
-            booted + started / _TICKS,
+            usage and usage.started_at,
         ),
-        ("process_threads", "Number of threads.", threads),
-        ("process_virtual_memory_bytes", "Virtual memory size, in bytes.", size),
+        ("process_threads", "Number of threads.", usage and usage.threads),
+        (
+            "process_virtual_memory_bytes",
+            "Virtual memory size, in bytes.",
+            usage and usage.virtual_memory,
+        ),
     ):
-        yield _family(name, "gauge", help, value)
-
-
-def _boot_time() -> float:
-    """Return the host's boot time, as Unix time."""
-    with open("/proc/stat", "rb") as file:
-        return next((float(line.split()[1]) for line in file if line.startswith(b"btime")), 0.0)
+        if value is not None:
+            yield _family(name, "gauge", help, value)
 
 
 def _family(name: str, kind: str, help: str, value: float) -> MetricFamily:

@@ -72,6 +72,7 @@ class SQLiteBackend(SQLBackend):
             )
             # In WAL mode, writers never block readers.
             connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute("PRAGMA fullfsync = ON")  # Commits need it to be durable on macOS.
         except sqlite3.Error as error:
             raise type(error)(f"cannot open {os.path.abspath(self._path)!r}: {error}") from error
         return connection

@@ -37,10 +37,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.contexts import in_context
 from microos._base.exceptions import mark_as_request_error, redact_pydantic_input, unwrap_group
 from microos._base.handle import run_inline
 from microos._base.scheduler import Scheduler

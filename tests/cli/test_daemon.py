@@ -180,6 +180,7 @@ def test_diagnostics_that_do_not_matter_to_operators_are_not_logged() -> None:
     assert formatted(EcsFormatter({}), MemberUpdated(NodeId("f1")), Unknown()) == []
 
 
+@pytest.mark.linux("/dev/full")
 def test_lines_lost_to_a_full_disk_are_counted() -> None:
     with open("/dev/full", "w", encoding="utf-8") as full:
         output = write_lines(full.fileno(), "one", "two")
@@ -233,6 +234,7 @@ def test_a_process_without_standard_output_drops_all_lines() -> None:
     assert output.sender.dropped == 1
 
 
+@pytest.mark.linux("/dev/full")
 def test_a_failure_to_print_the_settings_is_reported_on_one_line() -> None:
     command = [sys.executable, "-m", "microos._cli.daemon", "--print-settings"]
     with open("/dev/full", "w", encoding="utf-8") as full:
@@ -242,6 +244,7 @@ def test_a_failure_to_print_the_settings_is_reported_on_one_line() -> None:
     assert (ended.returncode, ended.stderr) == (1, error)
 
 
+@pytest.mark.linux("/dev/full")
 def test_the_exit_code_is_right_if_standard_error_cannot_be_written() -> None:
     command = [sys.executable, "-m", "microos._cli.daemon", "--bind", "x"]
     with open("/dev/full", "w", encoding="utf-8") as full:

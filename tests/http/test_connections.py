@@ -88,6 +88,7 @@ def test_a_client_that_stops_reading_is_disconnected(
 @pytest.mark.parametrize(
     "held", [b"", b"GET / HTTP/1.1\r\n", b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n"]
 )
+@pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_the_busiest_client_makes_room_for_new_connections(
     address: tuple[str, int], monkeypatch: pytest.MonkeyPatch, held: bytes
 ) -> None:
@@ -108,6 +109,7 @@ def test_the_busiest_client_makes_room_for_new_connections(
             assert connection.recv(12) == b"HTTP/1.1 404"
 
 
+@pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_abandoned_requests_count_until_they_finish(
     address: tuple[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

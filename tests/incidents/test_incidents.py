@@ -141,7 +141,7 @@ def on_call(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[OnCall]:
     folder, chromium = tmp_path_factory.mktemp("incidents"), program("chromium")
-    arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
+    arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
     expect.set_options(timeout=1000 * PATIENCE)
     with (
         deployed(folder, request.param) as shop,

@@ -54,6 +54,7 @@ trio.run(main)
 
 
 @pytest.mark.proc
+@pytest.mark.linux("/proc")
 def test_a_flood_of_cached_values_stays_within_the_memory_limit() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", FLOOD], capture_output=True, text=True, check=False, timeout=120

@@ -202,6 +202,7 @@ def test_records_of_logging_and_structlog_have_the_same_form(
     assert (events[2].text, events[2].fields) == ("order placed", {"order": "o-1"})
 
 
+@pytest.mark.linux("/dev/full")
 def test_an_output_that_fails_does_not_stop_the_others(
     restored: None, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

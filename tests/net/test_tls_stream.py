@@ -19,10 +19,11 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.clock import SystemClock
+from microos._base.platform import private_file
 from microos._base.types import Address
 from microos._net import certificates
 from microos._net.network import ByteStream
-from microos._net.tls import ALPN, OpenSslSession, TlsContext, _pem_file
+from microos._net.tls import ALPN, OpenSslSession, TlsContext
 from microos._net.tls_stream import TlsStream, start_tls
 from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
@@ -191,7 +192,7 @@ def unverified_session(
     uri = certificates.encrypt_uri(
         certificates.uri_of("shop", "orders", "n1"), valid._keyring, b"n" * 12
     )
-    with _pem_file(
+    with private_file(
         b"".join(certificates.leaf_certificate(seed, id, uri, secret=b"l" * 32, serial=1))
     ) as path:
         context.load_cert_chain(path)
@@ -255,7 +256,7 @@ def with_elliptic_curve_key(context: ssl.SSLContext) -> None:
         Ed25519PrivateKey.from_private_bytes(seed), None
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    with _pem_file(signed.public_bytes(Encoding.PEM) + private) as path:
+    with private_file(signed.public_bytes(Encoding.PEM) + private) as path:
         context.load_cert_chain(path)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import TypeVar
 
 from microos.errors import MicroosError, UnavailableError
@@ -16,6 +17,9 @@ __all__ = ["TIMEOUT", "Process", "Processes", "eventually", "free_port"]
 CLUSTER = "proc"
 
 T = TypeVar("T")
+
+WITHOUT_LINUX = {"PYTHONPATH": str(Path(__file__).parents[1] / "without_linux")}
+"""The environment in which a Python process lacks the interfaces that macOS lacks."""
 
 
 class Processes(daemons.Processes):

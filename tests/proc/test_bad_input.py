@@ -335,6 +335,7 @@ class FullLog(Process):
             return super().spawn(options, full)
 
 
+@pytest.mark.linux("/dev/full")
 def test_node_that_cannot_log_keeps_working_and_counts_dropped_lines(tmp_path: Path) -> None:
     class Nodes(Processes):
         _kind = FullLog

@@ -94,6 +94,7 @@ def test_demo_passes_all_steps_keeps_running_and_cleans_up(tmp_path: Path) -> No
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.linux("/proc")
 def test_interrupted_demo_leaves_no_process_and_no_file(
     tmp_path: Path, demo: subprocess.Popen[str]
 ) -> None:
@@ -107,6 +108,7 @@ def test_interrupted_demo_leaves_no_process_and_no_file(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.linux("/proc")
 def test_failed_demo_names_the_log_to_read(tmp_path: Path, demo: subprocess.Popen[str]) -> None:
     eventually(lambda: len(nodes_of(tmp_path)) >= 7, "all nodes have started")
 

@@ -271,6 +271,7 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
     assert re.match("6 passed", found), found
 
 
+@pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
     """Each machine is represented by its own loopback address."""
     port = free_port()
@@ -364,6 +365,7 @@ PATCHES = {
 
 
 @pytest.mark.parametrize("library", PATCHES)
+@pytest.mark.linux("epoll")
 def test_a_process_without_epoll_names_the_alternatives(library: str, folder: Folder) -> None:
     folder.write(
         {"shop.py": f"{PATCHES[library]}\nimport microos.blocking\nmicroos.blocking.open()"}

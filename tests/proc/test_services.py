@@ -271,6 +271,7 @@ def instance(workers: Workers) -> Worker:
 ROLES: tuple[Callable[[Workers], Worker], ...] = (first_seed, leader, key_owner, instance)
 
 
+@pytest.mark.linux("/proc")
 def test_all_features_work_after_any_one_node_is_killed(workers: Workers) -> None:
     workers.make(5, "--service", "work", seeds=2)
     for worker in workers.all:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -20,7 +21,8 @@ import pytest
 import microos
 from microos import blocking
 from microos._admin.client import ControlClient
-from tests.proc.processes import TIMEOUT, eventually, free_port, run_node
+from microos._base.platform import process_info
+from tests.proc.processes import TIMEOUT, WITHOUT_LINUX, eventually, free_port, run_node
 from tests.proc.test_guides import BIN, blocks
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -241,10 +243,8 @@ class Machine:
 
 
 def is_running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
+    process = process_info(pid)
+    return process is not None and not process.is_zombie
 
 
 def clusters(process: subprocess.Popen[str], nodes: int) -> list[str]:
@@ -304,6 +304,20 @@ UNRELATED = {
 @pytest.mark.parametrize("case", UNRELATED)
 def test_unrelated_nodes_never_merge(machine: Machine, case: str) -> None:
     assert len(set(clusters(machine.script(*UNRELATED[case]), 2))) == 2
+
+
+@pytest.mark.skipif(not shutil.which("ps"), reason="ps isn't installed")
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [(("fork(count=2)", ""), 1), (UNRELATED["daemonized copies"], 2)],
+    ids=["forked", "daemonized"],
+)
+def test_workers_are_recognized_without_proc(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, code: tuple[str, str], expected: int
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", WITHOUT_LINUX["PYTHONPATH"])
+
+    assert len(set(clusters(machine.script(*code), 2))) == expected
 
 
 @pytest.mark.system
@@ -474,6 +488,7 @@ def test_one_worker_outlives_the_crash_of_all_others(machine: Machine) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.linux("loopback addresses other than 127.0.0.1")
 def test_each_machine_has_one_vote_however_many_workers_it_runs(machine: Machine) -> None:
     addresses = [f"127.0.0.{number}:{machine.port}" for number in (1, 2, 3)]
     servers = [

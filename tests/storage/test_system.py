@@ -13,7 +13,6 @@ import pytest
 import trio
 import trio.testing
 
-from microos._storage import system
 from microos._storage.system import SystemDisk
 from microos.errors import StorageError
 
@@ -43,8 +42,7 @@ async def test_a_directory_proves_that_its_last_process_exited_unless_it_was_cop
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
     assert not await predecessor_ended("copy")
 
-    (tmp_path / "restarted").write_text("another boot id")
-    monkeypatch.setattr(system, "BOOT_ID", tmp_path / "restarted")
+    monkeypatch.setattr("microos._base.platform.boot_id", lambda: "another boot id")
     assert not await predecessor_ended()
     assert await predecessor_ended()
 

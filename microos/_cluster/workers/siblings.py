@@ -19,7 +19,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from itertools import count
@@ -29,11 +28,12 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from microos._base import platform
 from microos._base.forks import close_in_children
 from microos._base.types import Address, NodeId
 from microos._net.local import private_directory
 from microos._security.keyring import parse_keys
-from microos._storage.system import BOOT_ID, LOCK, SystemDisk
+from microos._storage.system import LOCK, SystemDisk
 from microos.errors import StorageError
 from microos.settings import Settings
 
@@ -51,12 +51,6 @@ cause data loss.
 
 TEST_RUNNERS = ("django.test.runner", "nose2.plugins.mp", "unittest_parallel")
 """Test runner modules, whose child processes look like workers but must not share a cluster."""
-
-PF_FORKNOEXEC = 0x40
-"""The process flag for "forked but didn't exec" (include/linux/sched.h)."""
-
-STATE, FLAGS, START_TIME, START_STACK = 3, 9, 22, 28
-"""Field numbers in /proc/PID/stat (proc(5))."""
 
 
 class WorkerRegistration(msgspec.Struct, frozen=True):
@@ -140,7 +134,7 @@ class SiblingRegistry:
         self._file: _UninheritedFile | None = None
         self._lock: _UninheritedFile | None = None
         self._is_temporary = False
-        self._started_at = time.clock_gettime(time.CLOCK_BOOTTIME) if parent else 0.0
+        self._started_at = platform.process_clock() if parent else 0.0
 
     @classmethod
     async def enter(
@@ -157,7 +151,11 @@ class SiblingRegistry:
         """
         parent = parent_server()
         own = WorkerRegistration(
-            os.getpid(), _network(), settings.cluster, _digests(settings), tuple(sorted(services))
+            os.getpid(),
+            platform.network_id(),
+            settings.cluster,
+            _digests(settings),
+            tuple(sorted(services)),
         )
         if settings.data_dir is not None:
             siblings = cls(settings.data_dir.absolute(), own, parent)
@@ -345,9 +343,9 @@ class SiblingRegistry:
         if self._own.is_observer and not self._is_temporary:
             # After a power loss, this file is the only record that the observer is permanently
             # gone.
-            os.fsync(self._file.number)
+            platform.sync_file(self._file.number)
             with closing(_UninheritedFile(self._folder)) as folder:
-                os.fsync(folder.number)
+                platform.sync_file(folder.number)
 
     def _read(self) -> tuple[list[WorkerRegistration], dict[Path, WorkerRegistration | None]]:
         live: list[WorkerRegistration] = []
@@ -366,17 +364,15 @@ class SiblingRegistry:
 
     def _starting_workers(self) -> set[int]:
         """Return the PIDs of recently spawned sibling processes that may still be starting."""
-        found = set()
-        now = time.clock_gettime(time.CLOCK_BOOTTIME)
-        for children in Path(f"/proc/{self.parent}/task").glob("*/children"):
-            with suppress(OSError):
-                for pid in map(int, children.read_text().split()):
-                    stat = _stat(pid)
-                    started_at = int(stat.get(START_TIME, 0)) / os.sysconf("SC_CLK_TCK")
-                    is_new = started_at > self._started_at and stat[STATE] != "Z"
-                    if is_new and now - started_at - _runnable_seconds(pid) < REPLACEMENT_STARTUP:
-                        found.add(pid)
-        return found
+        if self.parent is None:
+            return set()
+        now = platform.process_clock()
+        return {
+            child.pid
+            for child in platform.child_processes(self.parent)
+            if child.started_at > self._started_at and not child.is_zombie
+            if now - child.started_at - child.runnable_seconds < REPLACEMENT_STARTUP
+        }
 
     def _unlock(self) -> None:
         for descriptor in (self._file, self._lock):
@@ -400,13 +396,6 @@ def _digests(settings: Settings) -> tuple[str, ...]:
     return tuple(hashlib.sha256(b"microos workers 1" + key).hexdigest()[:16] for key in keys)
 
 
-def _network() -> str:
-    try:
-        return f"{BOOT_ID.read_text().strip()} {Path('/proc/self/ns/net').readlink()}"
-    except OSError:
-        return os.uname().nodename
-
-
 def parent_server() -> int | None:
     """Return the PID of the parent application server, or None if this process isn't a worker.
 
@@ -419,18 +408,17 @@ def parent_server() -> int | None:
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and (process := multiprocessing.parent_process()) is not None:
         return int(process.pid)
-    own, parent = _stat(os.getpid()), os.getppid()
-    if not int(own.get(FLAGS, 0)) & PF_FORKNOEXEC:
+    own = platform.process_info(os.getpid())
+    if own is None or not own.is_forked:
         return None
     # A daemonized process is also forked, but is reparented to init, so check that the parent is
     # running the same executable. No single heuristic is reliable: dropping privileges hides the
     # parent's stack address, and setting a process title changes the command line.
-    is_worker = (
-        "gunicorn.arbiter" in sys.modules
-        or _stat(parent).get(START_STACK) == own[START_STACK]
-        or _command_line(parent) == _command_line(os.getpid())
+    parent = platform.process_info(own.parent_pid)
+    is_same_executable = parent is not None and (
+        parent.command_line == own.command_line or parent.stack_address == own.stack_address != ""
     )
-    return parent if is_worker else None
+    return own.parent_pid if is_same_executable or "gunicorn.arbiter" in sys.modules else None
 
 
 def has_reached_request_limit() -> bool:
@@ -447,29 +435,10 @@ def has_reached_request_limit() -> bool:
     return False
 
 
-def _stat(pid: int) -> dict[int, str]:
-    """Return the fields of /proc/PID/stat by number, or an empty dict if the process is gone."""
-    try:
-        line = Path(f"/proc/{pid}/stat").read_bytes()
-    except OSError:
-        return {}
-    return dict(enumerate(line.rpartition(b")")[2].decode().split(), start=3))
-
-
-def _runnable_seconds(pid: int) -> float:
-    """Return the seconds that a process has spent running or runnable, or 0 if unavailable."""
-    try:
-        running, waiting, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
-    except OSError:
-        return 0.0
-    return (int(running) + int(waiting)) / 1e9
-
-
-def _command_line(pid: int) -> bytes:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return b""
+def _start_time(pid: int) -> str:
+    """Return when a process started, which distinguishes it from others with the same PID."""
+    process = platform.process_info(pid)
+    return "0" if process is None else f"{process.started_at:.2f}"
 
 
 def _temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
@@ -478,7 +447,7 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
     for stale in root.glob("workers-*"):
         with suppress(OSError, ValueError):
             _, pid, started_at, _ = stale.name.split("-", 3)
-            is_orphan = _stat(int(pid)).get(START_TIME, "0") != started_at
+            is_orphan = _start_time(int(pid)) != started_at
             if is_orphan and not any(map(_is_locked, stale.glob(f"{SUBDIRECTORY}/*"))):
                 _remove_directory(stale)
     identity = (
@@ -487,8 +456,7 @@ def _temporary_directory(parent: int, own: WorkerRegistration, settings: Setting
         (sys.argv, os.environ.get("PYTEST_CURRENT_TEST")),
     )
     digest = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
-    # The start time distinguishes the parent from a later process with the same PID.
-    name = f"workers-{parent}-{_stat(parent).get(START_TIME, '0')}-{digest}"
+    name = f"workers-{parent}-{_start_time(parent)}-{digest}"
     # Each additional node in this process uses a separate directory, and therefore forms a separate
     # cluster.
     for number in count():

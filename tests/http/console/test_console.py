@@ -101,7 +101,7 @@ def console(
             process.start()
         shop = stack.enter_context(shop_node(directory, seeds))
         playwright = stack.enter_context(sync_playwright())
-        arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
+        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
         browser = stack.enter_context(
             playwright.chromium.launch(executable_path=chromium, args=arguments)
         )

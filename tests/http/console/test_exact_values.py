@@ -60,7 +60,7 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Pag
         stack.callback(server.stop)
         secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
         token = node.auth.issue("ann", secret, ttl=3600).access_token
-        arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
+        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
         launch = stack.enter_context(sync_playwright()).chromium.launch
         browser = stack.enter_context(launch(executable_path=chromium, args=arguments))
         yield node, stack.enter_context(opened(browser, f"http://{server.address}/#token={token}"))

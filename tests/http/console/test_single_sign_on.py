@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
@@ -42,7 +42,7 @@ def test_a_user_logs_in_through_the_provider(monkeypatch: pytest.MonkeyPatch) ->
         server = HttpServer(address)
         server.start(node)
         stack.callback(server.stop)
-        arguments = ["--no-sandbox"] if Path("/proc/self").owner() == "root" else []
+        arguments = ["--no-sandbox"] if os.geteuid() == 0 else []
         chromium = stack.enter_context(sync_playwright()).chromium
         browser = chromium.launch(executable_path=program("chromium"), args=arguments)
         page = stack.enter_context(browser).new_page()

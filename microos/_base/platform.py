@@ -1,0 +1,384 @@
+"""Everything that differs between Linux and macOS. `tests/test_layout.py` keeps it in this module.
+
+    Need                        Linux                        macOS
+    durable writes              fdatasync, fsync             F_FULLFSYNC
+    preallocation               posix_fallocate              none; the caller writes zeros
+    other processes             /proc/PID                    ps
+    boot ID                     /proc/sys/kernel/random      sysctl kern.bootsessionuuid
+    stalled connections         TCP_INFO                     none; TCP's own timeout applies
+    user of a Unix socket       SO_PEERCRED                  none; file permissions apply
+    private keys for OpenSSL    memfd_create                 a temporary file
+
+Wherever possible, a function probes for the interface rather than for the operating system. That
+also covers sandboxes that lack part of Linux, and lets the tests run the fallbacks on Linux.
+
+Source: proc(5), tcp(7) and unix(7) on Linux; fsync(2), fcntl(2) and ps(1) on macOS.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import resource
+import select
+import socket
+import struct
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+IS_MACOS = sys.platform == "darwin"
+
+PROC = Path("/proc")
+
+SOCKET_PATH_MAX = 103 if IS_MACOS else 107
+"""The maximum length of a Unix socket's path, in bytes."""
+
+MACOS_DESCRIPTORS_DEFAULT, MACOS_DESCRIPTORS_MAX = 256, 10_240
+"""The default soft limit on open files, and the highest one that every release accepts."""
+
+TOOL_TIMEOUT = 10.0
+"""Seconds to wait for `ps` or `sysctl`."""
+
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY, errno.ENOSYS)
+"""The errors with which file systems reject an operation that they don't implement."""
+
+_SIOCGIFADDR = 0xC0206921 if IS_MACOS else 0x8915
+"""The ioctl that returns an interface's address in a `struct ifreq`."""
+
+_TCP_INFO = struct.Struct("xxBB")
+"""`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info` (linux/tcp.h)."""
+
+_CREDENTIALS = struct.Struct("iII")
+"""The PID, UID and GID in `struct ucred`."""
+
+_STATE, _PARENT, _FLAGS, _THREADS, _START_TIME, _SIZE, _START_STACK = 3, 4, 9, 20, 22, 23, 28
+"""Field numbers in /proc/PID/stat."""
+
+_PF_FORKNOEXEC = 0x40
+"""Linux's process flag for "forked but didn't exec" (linux/sched.h), which `ps` shows as 1."""
+
+_P_EXEC = 0x4000
+"""macOS's process flag for "called exec" (sys/proc.h)."""
+
+
+# Files.
+
+
+def sync_file(descriptor: int, *, data_only: bool = False) -> None:
+    """Flush a file or directory to stable storage.
+
+    Args:
+        data_only: Whether metadata that isn't needed to read the file back may be skipped.
+    """
+    # On macOS, fsync leaves the data in the drive's volatile cache.
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # After an I/O error, a second flush could succeed although the data is lost.
+            if error.errno not in _UNSUPPORTED:
+                raise
+    if data_only and hasattr(os, "fdatasync"):
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)
+
+
+def preallocate(descriptor: int, offset: int, size: int) -> bool:
+    """Reserve disk space for part of a file, or return False if that isn't supported."""
+    if hasattr(os, "posix_fallocate"):
+        try:
+            os.posix_fallocate(descriptor, offset, size)
+            return True
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+    return False
+
+
+def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int:
+    """Write buffers at an offset, and return the number of bytes that were written."""
+    if hasattr(os, "pwritev"):  # Python lacks it if it was built for a macOS older than 11.
+        return os.pwritev(descriptor, buffers, offset)
+    return os.pwrite(descriptor, b"".join(buffers), offset)
+
+
+@contextmanager
+def private_file(data: bytes) -> Iterator[str]:
+    """Write data to a temporary file, in memory if possible, and yield its path."""
+    if hasattr(os, "memfd_create") and (PROC / "self/fd").exists():
+        with os.fdopen(os.memfd_create("microos"), "wb") as file:
+            file.write(data)
+            file.flush()
+            yield f"{PROC}/self/fd/{file.fileno()}"
+    else:
+        import tempfile
+
+        with tempfile.NamedTemporaryFile() as named:  # Mode 0600, and deleted on exit.
+            named.write(data)
+            named.flush()
+            yield named.name
+
+
+def raise_descriptor_limit() -> None:
+    """Raise macOS's default limit on open files, which a small cluster can exhaust."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if IS_MACOS and soft == MACOS_DESCRIPTORS_DEFAULT:
+        ceiling = MACOS_DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else hard
+        with suppress(OSError, ValueError):  # The health checks report a limit that is too low.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(ceiling, MACOS_DESCRIPTORS_MAX), hard))
+
+
+# Sockets.
+
+
+def missing_selector() -> str:
+    """Return the name of the system call wrapper that trio needs, if it has been removed."""
+    if hasattr(select, "epoll") or hasattr(select, "kqueue"):
+        return ""
+    return "select.kqueue" if IS_MACOS else "select.epoll"
+
+
+def try_socket_option(sock: socket.socket, level: int, option: int, value: int | bytes) -> bool:
+    """Set an option that the socket can work without, and return whether it was accepted.
+
+    Among other cases, macOS rejects every option once the peer has reset the connection.
+    """
+    try:
+        sock.setsockopt(level, option, value)
+    except OSError as error:
+        if error.errno is None:
+            raise  # A signal handler raised this, for example as a `TimeoutError`.
+        return False
+    return True
+
+
+def grow_receive_buffer(sock: socket.socket, size: int) -> None:
+    """Enlarge a socket's receive buffer toward `size` bytes, as far as the system allows."""
+    # Linux caps the size silently, whereas macOS rejects one that exceeds its limit.
+    while size >= 1 << 16 and not try_socket_option(
+        sock, socket.SOL_SOCKET, socket.SO_RCVBUF, size
+    ):
+        size //= 2
+
+
+def unacknowledged_attempts(sock: socket.socket) -> int:
+    """Return a connection's consecutive retransmissions or window probes, or 0 if unknown."""
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):  # Its layout is specific to Linux.
+        with suppress(OSError):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return int(max(_TCP_INFO.unpack(info)))
+    return 0
+
+
+def peer_user_id(sock: socket.socket) -> int | None:
+    """Return the user at the other end of a Unix socket, or None if the system doesn't tell."""
+    if hasattr(socket, "SO_PEERCRED"):
+        with suppress(OSError):
+            found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            return int(_CREDENTIALS.unpack(found)[1])
+    return None
+
+
+def interface_addresses() -> list[str]:
+    """Return the primary IPv4 address of each network interface."""
+    found = []
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):
+                request = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                found.append(socket.inet_ntoa(request[20:24]))
+    return found
+
+
+# This machine and this process.
+
+
+def boot_id() -> str:
+    """Return an ID that changes whenever this machine boots, or "" if there is none."""
+    try:
+        return (PROC / "sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return _boot_session()
+
+
+@cache
+def _boot_session() -> str:
+    return _run_tool("sysctl", "-n", "kern.bootsessionuuid").strip()
+
+
+def network_id() -> str:
+    """Return an ID that processes share if they use the same loopback interface."""
+    try:
+        return f"{boot_id()} {(PROC / 'self/ns/net').readlink()}"
+    except OSError:
+        # A Mac's host name is the last resort, because it changes with the Wi-Fi network.
+        return _boot_session() or os.uname().nodename
+
+
+def resident_memory() -> int:
+    """Return the resident set size in bytes or, without /proc, its peak."""
+    try:
+        return int((PROC / "self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    except OSError:
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if IS_MACOS else 1024)
+
+
+def open_descriptors() -> int | None:
+    """Return the number of open file descriptors, or None if it is unknown."""
+    for directory in (PROC / "self/fd", "/dev/fd"):
+        with suppress(OSError):
+            return len(os.listdir(directory))
+    return None
+
+
+class ProcessUsage(NamedTuple):
+    """The statistics of this process that only /proc provides."""
+
+    started_at: float
+    """The start time, as Unix time."""
+    threads: int
+    virtual_memory: int
+
+
+def process_usage() -> ProcessUsage | None:
+    """Return this process's statistics, or None without /proc."""
+    try:
+        lines = (PROC / "stat").read_bytes().splitlines()
+    except OSError:
+        return None
+    if not (stat := _stat("self")):
+        return None
+    booted = next((float(line.split()[1]) for line in lines if line.startswith(b"btime")), 0.0)
+    return ProcessUsage(booted + _start_time(stat), int(stat[_THREADS]), int(stat[_SIZE]))
+
+
+# Other processes.
+
+
+class ProcessInfo(NamedTuple):
+    """What the operating system reveals about a process."""
+
+    pid: int
+    parent_pid: int
+    is_zombie: bool
+    is_forked: bool
+    """Whether the process was forked and hasn't called exec since."""
+    started_at: float
+    """The start time on `process_clock`. It tells apart processes that have had the same PID."""
+    command_line: str
+    stack_address: str = ""
+    """Where the stack starts, which a fork preserves and exec randomizes. Empty if unknown."""
+    runnable_seconds: float = 0.0
+    """The time spent running or waiting for a CPU, as far as it is known."""
+
+
+def process_clock() -> float:
+    """Return the current time, in seconds, on the clock of `ProcessInfo.started_at`."""
+    if _has_proc() and hasattr(time, "CLOCK_BOOTTIME"):
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.time()
+
+
+def process_info(pid: int) -> ProcessInfo | None:
+    """Describe a process, or return None if it has exited or can't be inspected."""
+    if not _has_proc():
+        return next(_list_processes("-p", str(pid)), None)
+    if not (stat := _stat(pid)):
+        return None
+    running_and_waiting = _read_proc(pid, "schedstat").split()[:2]
+    return ProcessInfo(
+        pid,
+        int(stat[_PARENT]),
+        is_zombie=stat[_STATE] == "Z",
+        is_forked=bool(int(stat[_FLAGS]) & _PF_FORKNOEXEC),
+        started_at=_start_time(stat),
+        command_line=_read_proc(pid, "cmdline"),
+        stack_address=stat[_START_STACK],
+        runnable_seconds=sum(map(int, running_and_waiting)) / 1e9,
+    )
+
+
+def child_processes(pid: int) -> list[ProcessInfo]:
+    """Describe the children of a process."""
+    if not _has_proc():
+        return [each for each in _list_processes("-A") if each.parent_pid == pid]
+    return [
+        child
+        for thread in (PROC / f"{pid}/task").glob("*")
+        for number in _read_proc(pid, f"task/{thread.name}/children").split()
+        if (child := process_info(int(number))) is not None
+    ]
+
+
+def _has_proc() -> bool:
+    return hasattr(time, "CLOCK_BOOTTIME") and (PROC / "self/stat").exists()
+
+
+def _read_proc(pid: int | str, name: str) -> str:
+    try:
+        return os.fsdecode((PROC / str(pid) / name).read_bytes())
+    except OSError:
+        return ""
+
+
+def _stat(pid: int | str) -> dict[int, str]:
+    """Return the fields of /proc/PID/stat by number, or an empty dict if the process is gone."""
+    # The command name is in parentheses and may contain spaces.
+    return dict(enumerate(_read_proc(pid, "stat").rpartition(")")[2].split(), start=_STATE))
+
+
+def _start_time(stat: dict[int, str]) -> float:
+    return int(stat[_START_TIME]) / os.sysconf("SC_CLK_TCK")
+
+
+def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
+    """Describe processes with `ps`, which unlike psutil also tells whether they called exec."""
+    from calendar import timegm
+
+    columns = ("pid", "ppid", "state", "flags", "time", "lstart", "command")
+    output = _run_tool("ps", "-ww", *selection, *(f"-o{name}=" for name in columns))
+    for line in output.splitlines():
+        with suppress(ValueError):
+            pid, parent_pid, state, flags, cpu_time, _, *rest = line.split()
+            # The CPU time is formatted as [[DD-]HH:]MM:SS[.ss].
+            parts = reversed(cpu_time.replace("-", ":").split(":"))
+            # `strptime` would expect the month's name in the application's locale.
+            month, day, clock, year, *command = rest
+            number = "JanFebMarAprMayJunJulAugSepOctNovDec".index(month) // 3 + 1
+            yield ProcessInfo(
+                int(pid),
+                int(parent_pid),
+                is_zombie=state.startswith("Z"),
+                is_forked=not int(flags, 16) & _P_EXEC if IS_MACOS else bool(int(flags) & 1),
+                started_at=timegm((int(year), number, int(day), *map(int, clock.split(":")))),
+                command_line=" ".join(command),
+                runnable_seconds=sum(
+                    float(part) * unit
+                    for part, unit in zip(parts, (1, 60, 3600, 86_400), strict=False)
+                ),
+            )
+
+
+def _run_tool(*command: str) -> str:
+    """Return the output of a system tool, or "" if it can't be run."""
+    import subprocess
+
+    try:
+        ended = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env={"PATH": "/bin:/usr/bin:/sbin:/usr/sbin", "LC_ALL": "C", "TZ": "UTC"},
+            timeout=TOOL_TIMEOUT,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return os.fsdecode(ended.stdout)
