@@ -26,10 +26,11 @@ HEAD = """\
 # Generated from the methods of `microos.Node` by `make docs`. Do not edit.
 
 from contextlib import AbstractContextManager
-from typing import TypeVar, TypeVarTuple
+from typing import ParamSpec, TypeVar, TypeVarTuple
 """
 
 VARIABLES = """
+P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 K = TypeVar("K", bound=str | bytes)
@@ -162,7 +163,7 @@ def _imports(
                     defined = {target: name}
             for target in defined.keys() & used:
                 found.setdefault(target, {})[defined[target]] = None
-    here = {*handles, "T", "R", "K", "S", "Arguments"}
+    here = {*handles, "P", "T", "R", "K", "S", "Arguments"}
     for name in sorted(set(found) - here):
         # A name must refer to the same object in every module that uses it.
         (module_name,) = found[name]

@@ -11,7 +11,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from microos._base.types import FencingToken, Version
 from microos._cluster.statistics import NodeStatistics
@@ -57,6 +57,7 @@ from microos.settings import Settings
 from microos.sync._messages import LockOwner, LockWaiter
 from microos.trace._traces import Trace, TraceSearchResult
 
+P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 K = TypeVar("K", bound=str | bytes)
@@ -82,7 +83,24 @@ class Node:
     @overload
     def call(
         self,
+        callee: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> R: ...
+    @overload
+    def call(
+        self,
+        callee: Callable[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Stream[R]: ...
+    @overload
+    def call(
+        self,
         callee: Callable[[*Arguments], Coroutine[Any, Any, R]],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -95,6 +113,7 @@ class Node:
     def call(
         self,
         callee: Callable[[*Arguments], AsyncIterator[R] | Iterator[R]],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -107,6 +126,7 @@ class Node:
     def call(
         self,
         callee: Callable[[*Arguments], R],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -115,6 +135,18 @@ class Node:
         labels: Mapping[str, str] | None = ...,
         fallback: Fallback = ...,
     ) -> R: ...
+    @overload
+    def call(self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> R: ...
+    def with_options(
+        self,
+        *,
+        timeout: float | None = ...,
+        key: str | None = ...,
+        node: str | None = ...,
+        version: str | None = ...,
+        labels: Mapping[str, str] | None = ...,
+        fallback: Fallback = ...,
+    ) -> Caller: ...
     def publish(self, topic: str, message: Any) -> int: ...
     @overload
     def subscribe(self, *patterns: str, type: type[T], group: str = ...) -> MessageReader[T]: ...
@@ -143,6 +175,26 @@ class Node:
         self, data: bytes, *, allow_unauthenticated: bool = ..., timeout: float = ...
     ) -> None: ...
     def statistics(self) -> NodeStatistics: ...
+
+class Caller:
+    @overload
+    def call(
+        self,
+        callee: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> R: ...
+    @overload
+    def call(
+        self,
+        callee: Callable[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Stream[R]: ...
+    @overload
+    def call(self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> R: ...
 
 class ClosableIterator(Generic[T]):
     def __iter__(self) -> Self: ...

@@ -289,6 +289,9 @@ RPC_METADATA_MAX = 8 * KIB
 RPC_METADATA_PAIRS = 64
 ENDPOINT_LENGTH = 128
 ENDPOINTS_PER_SERVICE = 1024
+RATE_LIMIT_KEYS = 100_000
+"""The number of keys that one instance tracks for an endpoint's keyed rate limit."""
+
 SCHEMA_MAX = 64 * KIB
 """The maximum size of the JSON Schema that an endpoint publishes to other nodes."""
 

@@ -168,6 +168,7 @@ class _CommandParameter:
         if self._container is tuple:
             self._type, self._bounds, _ = _unwrap(get_args(self._type)[0])
         self.is_json = self._type is Any
+        self._has_json_values = self._is_mapping and get_args(self._type)[1] is Any
         self.metavar = self.cli.metavar or ("NAME=VALUE" if self._is_mapping else self.name.upper())
 
     def declare(self) -> click.Parameter:
@@ -204,6 +205,8 @@ class _CommandParameter:
             return [parse_json(f"{self.metavar} {n}", word, text=as_text) for n, word in numbered]
         if self.is_json:
             return parse_json(self.metavar, given, text=as_text)
+        if self._has_json_values and not self.cli.parse:
+            return {name: parse_json(name, word, text=as_text) for name, word in given}
         return dict(given) if self._is_mapping else given
 
     def _click_type(self) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import (
+    AsyncIterable,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -14,7 +15,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import trio
 
@@ -25,7 +26,7 @@ import microos.sync
 from microos._admin.connections import ControlConnections
 from microos._admin.node_service import node_service
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
+from microos._base.arguments import require_seconds
 from microos._base.handle import Handle, any_thread, current_front_end, in_caller, in_node
 from microos._base.scheduler import Scheduler, TaskScheduler
 from microos._cluster.calls.outgoing import CallerStreams
@@ -55,10 +56,17 @@ from microos.monitor._own_events import ClientEventSender
 from microos.router._middleware import filter_middleware
 from microos.router._router import Router
 from microos.router._routes import Routes
-from microos.router._selection import Fallback, InstanceSelector, select
+from microos.router._selection import Fallback, InstanceSelector
 from microos.service import _current as current
-from microos.service._endpoint import JsonContract, TypedContract
-from microos.service._remote import contract_of
+from microos.service._endpoint import BoundContract, JsonContract, TypedContract
+from microos.service._remote import (
+    OPTION_NAMES,
+    Caller,
+    CallOptions,
+    call_options,
+    contract_of,
+    take_options,
+)
 from microos.service._service import Service, service_records
 from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tasks
 from microos.service._stream import Stream, call_with_arguments, wrap_iterators
@@ -77,6 +85,7 @@ if TYPE_CHECKING:
     from microos.monitor._engine import HealthEngine
     from microos.sync._lock import Sync
 
+P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -358,10 +367,28 @@ class Node(Handle):
                 subscriptions=record.subscriptions,
             )
 
+    # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
+    @overload
+    def call(
+        self,
+        callee: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def call(  # type: ignore[overload-overlap]
+        self,
+        callee: Callable[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Stream[R]: ...
     @overload
     def call(
         self,
         callee: Callable[[*Arguments], Coroutine[Any, Any, R]],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -374,6 +401,7 @@ class Node(Handle):
     def call(  # type: ignore[overload-overlap]
         self,
         callee: Callable[[*Arguments], AsyncIterator[R] | Iterator[R]],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -386,6 +414,7 @@ class Node(Handle):
     def call(
         self,
         callee: Callable[[*Arguments], R],
+        /,
         *arguments: *Arguments,
         timeout: float | None = ...,
         key: str | None = ...,
@@ -394,38 +423,24 @@ class Node(Handle):
         labels: Mapping[str, str] | None = ...,
         fallback: Fallback = ...,
     ) -> Coroutine[Any, Any, R]: ...
-    @any_thread
+    @overload
     def call(
-        self,
-        callee: Callable[[*Arguments], Any],
-        *arguments: *Arguments,
-        timeout: float | None = None,
-        key: str | None = None,
-        node: str | None = None,
-        version: str | None = None,
-        labels: Mapping[str, str] | None = None,
-        fallback: Fallback = "none",
-    ) -> Any:
+        self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
+    @any_thread
+    def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call an endpoint on the best available instance of its service.
 
         Cancelling the call also cancels its handler, which may already have had side effects.
 
         Args:
             callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.
-            arguments: The handler's positional arguments, which type checkers verify unless
-                `callee` is a stub. One argument may be an async iterator, whose items are streamed
-                as the handler reads them.
-            timeout: The total number of seconds for all attempts. Defaults to the endpoint's
-                timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
-                a handler, the timeout is capped at the time remaining until that handler's
-                deadline.
-            key: An affinity key. Calls with the same key are routed to the same instance for as
-                long as that instance is usable.
-            node: Only call the node with this name or ID.
-            version: Only call instances of this version.
-            labels: Only call instances that have all of these labels.
-            fallback: What to do if no selected instance is usable: fail (`"none"`, the default), or
-                call another instance (`"any"`).
+            arguments: The handler's positional arguments. One argument, positional or keyword, may
+                be an async iterator, whose items are streamed as the handler reads them.
+            keywords: The handler's keyword arguments. As a shorthand, the options of `with_options`
+                (`timeout`, `key`, `node`, `version`, `labels` and `fallback`) are accepted here
+                too, unless the handler has a parameter of that name, which takes precedence. Type
+                checkers accept the shorthand only if all arguments are positional.
 
         Returns:
             An awaitable for the handler's result or, if the handler is a generator, a `Stream` to
@@ -438,32 +453,93 @@ class Node(Handle):
             UncertainError: If the handler may have run. Retry only idempotent calls.
             RejectedError: If the arguments were rejected or the caller was denied.
             RemoteError: If the handler raised an exception.
-            TypeError: If an option such as `timeout` or `key` has the wrong type.
+            TypeError: If the arguments don't fit the signature, or an option has the wrong type.
 
         Example:
             >>> greeter = microos.Service("greeter")
             >>> @greeter.rpc
-            ... async def greet(name: str) -> str:
-            ...     return f"Hello, {name}!"
+            ... async def greet(name: str, *, greeting: str = "Hello") -> str:
+            ...     return f"{greeting}, {name}!"
             >>> await node.call(greet, "Ann", timeout=2.0)
             'Hello, Ann!'
+            >>> await node.call(greet, "Ann", greeting="Welcome")
+            'Welcome, Ann!'
         """
-        if timeout is not None:
-            require_seconds("timeout", timeout)
-        if key is not None:
-            require_str("key", key)
-        only = select(node, version, labels, fallback)
         contract = contract_of(callee)
+        if not keywords:
+            return self._start_call(contract, arguments, keywords, (None, None, None), ())
+        options = take_options(contract, keywords, OPTION_NAMES)
+        # Without a signature, only the callee can tell whether these were meant as arguments.
+        assumed = (*options,) if contract.keyword_names is None else ()
+        return self._start_call(contract, arguments, keywords, call_options(**options), assumed)
+
+    @any_thread
+    def with_options(
+        self,
+        *,
+        timeout: float | None = None,
+        key: str | None = None,
+        node: str | None = None,
+        version: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        fallback: Fallback = "none",
+    ) -> Caller:
+        """Return a `Caller`, whose `call` method applies these options to each call.
+
+        Args:
+            timeout: The total number of seconds for all attempts. Defaults to the endpoint's
+                timeout, or else to `rpc.timeout`; streaming calls have no limit by default. Inside
+                a handler, the timeout is capped at the time remaining until that handler's
+                deadline.
+            key: An affinity key. Calls with the same key are routed to the same instance for as
+                long as that instance is usable.
+            node: Only call the node with this name or ID.
+            version: Only call instances of this version.
+            labels: Only call instances that have all of these labels.
+            fallback: What to do if no selected instance is usable: fail (`"none"`, the default), or
+                call another instance (`"any"`).
+
+        Raises:
+            TypeError: If an option has the wrong type.
+            ValueError: If `fallback` is invalid.
+        """
+        return Caller(self._start_call, call_options(timeout, key, node, version, labels, fallback))
+
+    def _start_call(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        options: CallOptions,
+        assumed_options: tuple[str, ...],
+    ) -> Any:
+        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
+        timeout, key, only = options
         front_end = current_front_end.get()
-        is_blocking = front_end is not None and front_end.is_blocking
-        values, stream = contract.without_stream(
-            wrap_iterators(arguments, front_end) if is_blocking else arguments
-        )
+        if front_end is not None and front_end.is_blocking:
+            arguments = wrap_iterators(arguments, front_end)
+            if keywords:
+                wrapped = wrap_iterators((*keywords.values(),), front_end)
+                keywords = dict(zip(keywords, wrapped, strict=True))
+        values, stream = contract.without_stream(arguments, keywords)
+        if keywords or assumed_options or self._has_middleware:
+            contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
         if stream is None and not contract.yields:
             return self._call_unary(contract, values, timeout, key, only)
+        return self._call_streaming(contract, values, stream, timeout, key, only)
+
+    def _call_streaming(
+        self,
+        contract: TypedContract,
+        values: tuple[Any, ...],
+        stream: AsyncIterable[Any] | None,
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
         if timeout is None and contract.timeout is None:
             timeout = math.inf
-        path = self._kernel.paths.for_streams(front_end)
+        path = self._kernel.paths.for_streams(current_front_end.get())
         scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
 
         def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
@@ -522,6 +598,7 @@ class Node(Handle):
         timeout: float,
         only: InstanceSelector | None,
         stream_timeout: float = math.inf,
+        keywords: Mapping[str, Any] | None = None,
     ) -> Coroutine[Any, Any, bytes] | Stream[bytes]:
         """Call an endpoint with plain values, returning the result or each item as JSON.
 
@@ -531,7 +608,7 @@ class Node(Handle):
         """
         service, _, function = endpoint.rpartition(".")
         yields = "yields" in (self.discovery.schema(service, function) or {})
-        contract = JsonContract(endpoint, idempotent=idempotent, yields=yields)
+        contract = JsonContract(endpoint, idempotent, yields, keywords=dict(keywords or {}))
         if not yields:
             return self.router._call(contract, arguments, timeout=timeout, only=only)
         call = partial(self.router._call, contract, arguments, timeout=stream_timeout, only=only)

@@ -69,7 +69,7 @@ class EndpointContract(Protocol):
         """Encode the arguments as a request body.
 
         Raises:
-            TypeError: If the number of arguments is wrong, or one can't be encoded.
+            TypeError: If the arguments don't fit the signature, or one can't be encoded.
         """
 
     def decode(self, body: bytes) -> Any:
@@ -135,6 +135,11 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The number of attempts so far that may have started a handler."""
     _routed: Any = None
     """The latest `RoutedAttempt`."""
+
+    @property
+    def keywords(self) -> dict[str, Any]:
+        """The keyword arguments for the handler, which `call` middleware may modify in place."""
+        return getattr(self._contract, "keywords", {})
 
     @property
     def idempotent(self) -> bool:

@@ -8,12 +8,19 @@
 The caller passes an endpoint to the router as its `EndpointContract`. The callee validates the
 arguments before running the handler, and validates the result before sending it. All four steps in
 the diagram invoke application code, so they must run in the application's thread.
+
+A request body is either an array of positional arguments or a `SentArguments`. Only the callee
+knows its own signature, so keyword arguments travel by name and omitted ones aren't sent at all. A
+caller that has a signature also sends its parameter names, which lets a different version of the
+service notice that a positional parameter has moved.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, Callable, Mapping
+from functools import cached_property, wraps
+from inspect import iscoroutinefunction
 from typing import Any
 
 import msgspec
@@ -27,12 +34,23 @@ from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
 from microos.service import _types as types
-from microos.service._protection import RateLimit
+from microos.service._protection import RateLimit, key_function
 
-_split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+class SentArguments(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """A request body that holds more than positional arguments. The values are still encoded."""
+
+    names: str = msgspec.field(default="", name="n")
+    """The comma-separated parameter names of the caller's signature, if it has one."""
+    positional: list[msgspec.Raw] = msgspec.field(default=[], name="p")
+    keywords: dict[str, msgspec.Raw] = msgspec.field(default={}, name="k")
+    options: tuple[str, ...] = msgspec.field(default=(), name="o")
+    """The keywords that a caller without a signature took for call options."""
+
+
+_split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw] | SentArguments).decode
+_split_json_arguments = msgspec.json.Decoder(list[msgspec.Raw] | SentArguments).decode
 _SHORT_ARRAY_HEADERS = [bytes([0x90 | length]) for length in range(16)]
-_ONE_ARGUMENT = _SHORT_ARRAY_HEADERS[1]
 
 
 def _join_arguments(parts: list[bytes]) -> bytes:
@@ -73,6 +91,8 @@ class TypedContract:
     """
 
     flags = APPLICATION
+    keyword_names: frozenset[str] | None = None
+    """The parameters that accept keyword arguments, or None if the signature is unknown."""
 
     def __init__(
         self,
@@ -104,19 +124,23 @@ class TypedContract:
         return f"<{type(self).__name__} {self.name}>"
 
     def without_stream(
-        self, arguments: tuple[Any, ...]
+        self, arguments: tuple[Any, ...], keywords: dict[str, Any] | None = None
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
         """Split the arguments into those to encode and the async iterator, if there is one.
+
+        An iterator among the `keywords` is removed from that dict.
 
         Raises:
             TypeError: If more than one argument is an async iterator.
         """
-        for argument in arguments:  # Hot path: most calls have no stream argument.
+        for argument in (*arguments, *keywords.values()) if keywords else arguments:
             if hasattr(argument, "__aiter__"):
                 break
         else:
-            return arguments, None
+            return arguments, None  # Hot path: most calls have no stream argument.
         streams = [a for a in arguments if hasattr(a, "__aiter__")]
+        if keywords:
+            streams += [keywords.pop(n) for n, a in [*keywords.items()] if hasattr(a, "__aiter__")]
         if len(streams) > 1:
             raise TypeError(
                 f"{self.name}: at most one stream argument is allowed, got {len(streams)}"
@@ -130,6 +154,17 @@ class TypedContract:
             TypeError: If an argument can't be encoded.
         """
         return _join_arguments([UNTYPED.encode_argument(each, self.name) for each in arguments])
+
+    def encode_call(
+        self, arguments: tuple[Any, ...], keywords: Mapping[str, Any], options: tuple[str, ...] = ()
+    ) -> bytes:
+        """Like `encode`, but with keyword arguments and the `SentArguments.options`."""
+        if not keywords and not options:
+            return self.encode(arguments)
+        write, name = UNTYPED.encode_argument, self.name
+        positional = [msgspec.Raw(write(each, name)) for each in arguments]
+        named = {keyword: msgspec.Raw(write(each, name)) for keyword, each in keywords.items()}
+        return encode(SentArguments("", positional, named, options))
 
     def encode_item(self, item: Any) -> bytes:
         """Encode one item of the caller's stream. Raises the same errors as `encode`."""
@@ -211,6 +246,13 @@ class Endpoint(TypedContract):
             timeout=timeout,
         )
         self.handler = handler
+        self.keyword_only = tuple(p.name for p in signature.parameters if p.is_keyword_only)
+        """The names of the keyword-only parameters, including the stream parameter."""
+        self.invoke = _positionally(handler, self.keyword_only) if self.keyword_only else handler
+        """Calls the handler with what `arguments` returns, where keyword-only values come last."""
+        self.keyword_names = frozenset(
+            p.name for p in signature.parameters if not p.is_positional_only
+        )
         self.internal = internal
         self.limit = limit
         self.scope = scope
@@ -218,24 +260,50 @@ class Endpoint(TypedContract):
         streams = [i for i, parameter in enumerate(signature.parameters) if parameter.is_stream]
         self.stream_index = streams[0] if streams else None
         """The index of the parameter that receives the caller's stream, if there is one."""
+        self._stream = signature.parameters[streams[0]] if streams else None
         self.takes = signature.parameters[streams[0]].kind if streams else None
         """The item type of the stream parameter."""
         self.parameters = tuple(p for p in signature.parameters if not p.is_stream)
         """The handler's parameters, excluding the stream parameter."""
         self._item_codec = codec_of(self.takes, name)
         self._set_arguments()
+        self.rate_key = None if limit is None else key_function(name, limit.key, self.parameters)
+        """Returns the rate limit's key for a call's `arguments`, if the key depends on them."""
 
     def _set_arguments(self) -> None:
-        self._required = sum(parameter.required for parameter in self.parameters)
-        self._has_field_defaults = any(parameter.field for parameter in self.parameters)
+        self._positional = [p for p in self.parameters if not p.is_keyword_only]
+        self._indexes = {parameter.name: index for index, parameter in enumerate(self.parameters)}
+        self._names = ",".join(self._indexes)
         self._codecs = [codec_of(parameter.kind, self.name) for parameter in self.parameters]
+        self._needs_defaults = bool(self.keyword_only) or any(p.field for p in self.parameters)
+        """Whether the handler can't be left to fill in its own defaults."""
+        counts = range(types.required_count(self._positional), len(self._positional) + 1)
+        needs_keywords = any(p.required and p.is_keyword_only for p in self.parameters)
+        empty = msgspec.Raw(b"")
+        self._prefixes = {
+            count: encode({"n": self._names, "p": [empty] * count})
+            for count in (() if needs_keywords else counts)
+        }
+        """The start of the encoded `SentArguments`, for each valid number of arguments in a purely
+        positional call.
+        """
+
+    @cached_property
+    def _bind_at_caller(self) -> Callable[..., tuple[Any, ...]]:
+        return types.binder(self.name, self.parameters, is_strict=True)
+
+    @cached_property
+    def _bind_at_callee(self) -> Callable[..., tuple[Any, ...]]:
+        return types.binder(self.name, self.parameters, is_strict=False)
 
     # Caller side.
 
     def without_stream(
-        self, arguments: tuple[Any, ...]
+        self, arguments: tuple[Any, ...], keywords: dict[str, Any] | None = None
     ) -> tuple[tuple[Any, ...], AsyncIterable[Any] | None]:
         """Split the arguments into those to encode and the async iterator, if there is one.
+
+        An iterator among the `keywords` is removed from that dict.
 
         Raises:
             TypeError: If the stream argument is missing or isn't an async iterator.
@@ -243,33 +311,61 @@ class Endpoint(TypedContract):
         index = self.stream_index
         if index is None:
             return arguments, None
-        stream = arguments[index] if index < len(arguments) else None
+        assert self._stream is not None
+        name, stream = self._stream.name, None
+        if index < len(arguments) and not self._stream.is_keyword_only:
+            if keywords and name in keywords:
+                raise TypeError(f"{self.name}() got multiple values for argument {name!r}")
+            stream, arguments = arguments[index], (*arguments[:index], *arguments[index + 1 :])
+        elif keywords and not self._stream.is_positional_only:
+            stream = keywords.pop(name, None)
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
                 f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
-                f"the blocking API, got a value of type {type(stream).__name__}"
+                f"the blocking API, got a value of type {type(stream).__name__} for {name!r}"
             )
-        return (*arguments[:index], *arguments[index + 1 :]), stream
+        return arguments, stream
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
         """Encode the arguments as a request body.
 
         Raises:
-            TypeError: If the number of arguments is wrong, or one can't be encoded.
+            TypeError: If the arguments don't fit the signature, or one can't be encoded.
             RejectedError: If a dict or ORM object passed in place of a record fails validation.
         """
         count = len(arguments)
-        if not self._required <= count <= len(self.parameters):
-            raise TypeError(f"{self.name}: expected {self._arity}, got {count}")
+        if count not in self._prefixes:
+            self._bind_at_caller(*arguments)  # Raises Python's own TypeError.
         parts: list[bytes] = []
         try:
             if count == 1:
-                return _ONE_ARGUMENT + self._codecs[0].encode_argument(arguments[0], self.name)
+                return self._prefixes[1] + self._codecs[0].encode_argument(arguments[0], self.name)
             for argument in arguments:
                 parts.append(self._codecs[len(parts)].encode_argument(argument, self.name))
         except InvalidValueError as error:
             raise self._invalid_argument(len(parts), error) from None
-        return _join_arguments(parts)
+        return b"".join([self._prefixes[count], *parts])
+
+    def encode_call(
+        self, arguments: tuple[Any, ...], keywords: Mapping[str, Any], options: tuple[str, ...] = ()
+    ) -> bytes:
+        """Like `encode`, but with keyword arguments."""
+        if not keywords:
+            return self.encode(arguments)
+        sent = SentArguments(self._names)
+        for index, value in enumerate(self._bind_at_caller(*arguments, **keywords)):
+            if value is types.OMITTED:
+                continue
+            is_named = index >= len(arguments)
+            try:
+                part = msgspec.Raw(self._codecs[index].encode_argument(value, self.name))
+            except InvalidValueError as error:
+                raise self._invalid_argument(index, error, is_named=is_named) from None
+            if is_named:
+                sent.keywords[self.parameters[index].name] = part
+            else:
+                sent.positional.append(part)
+        return encode(sent)
 
     # Callee side.
 
@@ -302,18 +398,29 @@ class Endpoint(TypedContract):
             )
 
     def arguments(self, body: bytes, *, is_json: bool = False) -> tuple[Any, ...]:
-        """Decode the arguments from a request body, omitting those left at their defaults.
+        """Decode a request body into the positional arguments for `invoke`.
+
+        Trailing arguments that were left at their defaults may be omitted.
 
         Raises:
             RejectedError: With reason `bad_request`, if validation fails. `facts["path"]` locates
-                the invalid value, as in `$[0].id`.
+                the invalid value, as in `$[0].id` or, for a keyword argument, `$.order.id`.
         """
+        parts: Any
         try:
             parts = _split_json_arguments(body) if is_json else _split_arguments(body)
         except DECODE_ERRORS as error:
-            raise self._wrong_arity(str(error)) from None
-        if not self._required <= len(parts) <= len(self._codecs):
-            raise self._wrong_arity(f"got {len(parts)}")
+            failure = self._rejection("malformed arguments", InvalidValueError(str(error)))
+            raise mark_as_request_error(failure) from None
+        if type(parts) is not list:
+            if parts.keywords or (
+                parts.names != self._names
+                and (parts.names or not self._indexes.keys().isdisjoint(parts.options))
+            ):
+                return self._bind(parts, is_json)
+            parts = parts.positional
+        if len(parts) not in self._prefixes:
+            return self._bind(SentArguments("", parts), is_json)
         arguments: list[Any] = []
         format: Format = "json" if is_json else "msgpack"
         try:
@@ -323,31 +430,82 @@ class Endpoint(TypedContract):
                 )
         except InvalidValueError as error:
             raise mark_as_request_error(self._invalid_argument(len(arguments), error)) from None
-        # Fill in the defaults explicitly, or the handler would receive `FieldInfo` objects.
-        if self._has_field_defaults:
+        if self._needs_defaults:
             arguments += [parameter.new_default() for parameter in self.parameters[len(parts) :]]
         return tuple(arguments)
+
+    def _bind(self, sent: SentArguments, is_json: bool) -> tuple[Any, ...]:
+        """Match arguments to parameters and decode them, returning a value for every parameter."""
+        theirs = sent.names.split(",") if sent.names else []
+        count = self._count_unmoved(theirs, len(sent.positional))
+        moved = dict(zip(theirs[count:], sent.positional[count:], strict=False))
+        positional = sent.positional[:count] if moved else sent.positional
+        keywords = moved | sent.keywords
+        for name in filter(self._indexes.__contains__, sent.options):
+            index = self._indexes[name]
+            if index >= len(positional) and not self.parameters[index].is_positional_only:
+                raise self._mismatch(
+                    f"{self.name}() has a parameter {name!r}, which node.call() took for a call "
+                    "option because the stub declares no parameters; pass options to "
+                    "node.with_options(), and arguments to its call()",
+                    f"$.{name}",
+                )
+        try:
+            parts = self._bind_at_callee(*positional, **keywords)
+        except TypeError as error:
+            names = [name for name in keywords if name not in self._indexes]
+            rest = self.parameters[len(positional) :]
+            names += [p.name for p in rest if p.required and p.name not in keywords]
+            raise self._mismatch(str(error), f"$.{names[0]}" if names else "$") from None
+        format: Format = "json" if is_json else "msgpack"
+        arguments: list[Any] = []
+        for index, part in enumerate(parts):
+            if part is types.OMITTED:
+                arguments.append(self.parameters[index].new_default())
+                continue
+            try:
+                arguments.append(self._codecs[index].decode(part, format, is_foreign=is_json))
+            except InvalidValueError as error:
+                failure = self._invalid_argument(index, error, is_named=index >= len(positional))
+                raise mark_as_request_error(failure) from None
+        return tuple(arguments)
+
+    def _count_unmoved(self, theirs: list[str], count: int) -> int:
+        """Return how many of the caller's positional arguments can be bound by position.
+
+        A position may have been renamed, but not if either of its names appears elsewhere in the
+        other signature, which shows that a parameter was inserted, removed or moved.
+        """
+        for index, name in enumerate(theirs[:count]):
+            ours = self._positional[index].name if index < len(self._positional) else None
+            if name != ours and (name in self._indexes or ours in theirs):
+                return index
+        return count
 
     def decode_item(self, item: msgspec.Raw) -> Any:
         """Decode one item of the incoming stream, or raise `InvalidValueError`."""
         return self._item_codec.decode(item)
 
-    def _invalid_argument(self, index: int, error: InvalidValueError) -> RejectedError:
+    def _invalid_argument(
+        self, index: int, error: InvalidValueError, *, is_named: bool = False
+    ) -> RejectedError:
         parameter = self.parameters[index]
+        root = f"$.{parameter.name}" if is_named else f"$[{index}]"
         return self._rejection(
             f"argument {parameter.name!r} is not a valid {type_name(parameter.kind)}",
-            InvalidValueError(error.problem, f"$[{index}]{error.path[1:]}"),
+            InvalidValueError(error.problem, f"{root}{error.path[1:]}"),
         )
 
-    def _wrong_arity(self, problem: str) -> MicroosError:
+    def _mismatch(self, message: str, path: str) -> MicroosError:
+        """Return the error for arguments that don't fit the signature."""
+        # The caller chooses the keywords, and therefore the length of both strings.
+        message, path = message[: limits.HANDLER_ERROR_LENGTH], path[: limits.ENDPOINT_LENGTH]
+        problem = message.removeprefix(f"{self.name}() ")
         return mark_as_request_error(
-            self._rejection(f"expected {self._arity}", InvalidValueError(problem))
+            RejectedError(
+                message, reason="bad_request", endpoint=self.name, path=path, problem=problem
+            )
         )
-
-    @property
-    def _arity(self) -> str:
-        least, most = self._required, len(self.parameters)
-        return f"{least} arguments" if least == most else f"{least} to {most} arguments"
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         """Encode a result or stream item. Subclass instances are narrowed to the declared type.
@@ -368,6 +526,39 @@ class Endpoint(TypedContract):
             ) from None
 
 
+def _positionally(handler: types.Handler, keyword_only: tuple[str, ...]) -> types.Handler:
+    """Wrap a handler so that its keyword-only parameters take the last positional arguments.
+
+    Front ends only pass positional arguments between threads.
+    """
+    split = -len(keyword_only)
+
+    def invoke(*values: Any) -> Any:
+        return handler(*values[:split], **dict(zip(keyword_only, values[split:], strict=True)))
+
+    async def invoke_async(*values: Any) -> Any:
+        return await invoke(*values)
+
+    return wraps(handler)(invoke_async if iscoroutinefunction(handler) else invoke)
+
+
+class BoundContract:
+    """A contract together with one call's keyword arguments, which middleware may modify."""
+
+    def __init__(
+        self, contract: TypedContract, keywords: dict[str, Any], options: tuple[str, ...]
+    ) -> None:
+        self._contract = contract
+        self.keywords = keywords
+        self._options = options
+
+    def encode(self, arguments: tuple[Any, ...]) -> bytes:
+        return self._contract.encode_call(arguments, self.keywords, self._options)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._contract, name)
+
+
 class JsonContract(msgspec.Struct, frozen=True):
     """An immutable `EndpointContract` that sends and receives JSON, including stream items.
 
@@ -378,13 +569,15 @@ class JsonContract(msgspec.Struct, frozen=True):
     idempotent: bool
     yields: bool
     timeout: float | None = None
+    keywords: dict[str, Any] = {}
 
     flags = APPLICATION | JSON
     returns = bytes
 
     def encode(self, arguments: tuple[Any, ...]) -> bytes:
-        """Encode the arguments as a JSON array."""
-        return msgspec.json.encode(arguments)
+        """Encode the arguments as JSON, in the shape of an array or a `SentArguments`."""
+        keywords = self.keywords
+        return msgspec.json.encode({"p": arguments, "k": keywords} if keywords else arguments)
 
     def decode(self, body: bytes) -> Any:
         """Return the result as raw JSON."""

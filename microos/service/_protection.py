@@ -8,6 +8,11 @@ enough calls to use its share. When a node is declared dead, its share stays res
 because the node may merely be partitioned and still be serving callers on its side of the
 partition.
 
+A keyed limit stores that number for each key. Once the time has passed, the key has its full burst
+again and can be forgotten, so memory is only spent on recently active keys. If there are too many
+of those, the least recently used one is evicted: that grants it one extra burst, whereas rejecting
+new keys would let a single caller lock everyone else out.
+
 `ConcurrencyLimiter` caps a service's concurrent calls, adapting the limit so that admitted calls
 finish before their deadlines. The limit drops by 10% when most calls use more than half their time
 budget. It grows by one each time a full window of calls (as many as the current limit) finishes in
@@ -19,15 +24,28 @@ avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decr
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from inspect import signature
 from math import inf
+from typing import Any
 
 import msgspec
 
+from microos._base import limits
 from microos._base.clock import Clock
+from microos._base.exceptions import mark_as_request_error
+from microos._base.hashing import secure_u64
 from microos._cluster.calls.incoming import Handler, IncomingCall
+from microos._values import UNTYPED
 from microos.errors import OverloadedError
 from microos.rpc.messages import HandlerResponse
+from microos.service._types import HandlerParameter, is_async
+
+BY_ACCOUNT, BY_SERVICE = "@account", "@service"
+"""The rate limit keys that identify the caller. No parameter can have such a name."""
+
+EVICTION_LOG_INTERVAL = 60.0
 
 INITIAL_LIMIT = 20.0
 LIMIT_MIN, LIMIT_MAX = 2.0, 1000.0
@@ -57,6 +75,8 @@ class RateLimit(msgspec.Struct, frozen=True):
     """Whether the rate limit applies to all instances combined rather than to each one."""
     wait: bool = False
     """Whether excess calls are delayed rather than rejected."""
+    key: str | Callable[..., object] | None = None
+    """What the limit applies to separately (`rate_key`)."""
 
     def __post_init__(self) -> None:
         if not 0.0 < self.rate < inf or self.burst < 1:
@@ -65,26 +85,90 @@ class RateLimit(msgspec.Struct, frozen=True):
             )
 
 
+class RateLimitKeysEvicted(msgspec.Struct, frozen=True):
+    """A keyed rate limit has more active keys than it can track."""
+
+    _logged_as = ("warning", "rate_limit_keys_evicted")
+
+    endpoint: str
+    keys: int
+
+
+def key_function(
+    endpoint: str, key: object, parameters: Sequence[HandlerParameter]
+) -> Callable[[tuple[Any, ...]], int] | None:
+    """Return a function that derives a fixed-size key from a call's decoded arguments.
+
+    Returns None if the rate limit's `key` doesn't depend on the arguments.
+
+    Raises:
+        TypeError: If `key` is invalid or refers to an unknown parameter.
+    """
+    if key in (None, BY_ACCOUNT, BY_SERVICE):
+        return None
+    function: Callable[..., object]
+    if isinstance(key, str):
+        names, function = [key], lambda **values: values[key]
+    elif callable(key) and not is_async(key):
+        function = key
+        declared = signature(key).parameters.values()
+        if any(each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL) for each in declared):
+            raise TypeError(f"{endpoint}: the rate_key function must accept arguments by keyword")
+        takes_all = any(each.kind is each.VAR_KEYWORD for each in declared)
+        names = [each.name for each in (parameters if takes_all else declared)]
+    else:
+        raise TypeError(f"{endpoint}: rate_key must be a string or a `def` function, got {key!r}")
+    indexes = {each.name: index for index, each in enumerate(parameters)}
+    if unknown := [name for name in names if name not in indexes]:
+        raise TypeError(
+            f"{endpoint}: rate_key refers to {unknown[0]!r}, which is not a parameter; use one of "
+            f"{', '.join(map(repr, [*indexes, BY_ACCOUNT, BY_SERVICE]))}"
+        )
+
+    def key_of(arguments: tuple[Any, ...]) -> int:
+        values = [*arguments, *(each.new_default() for each in parameters[len(arguments) :])]
+        value = function(**{name: values[indexes[name]] for name in names})
+        return secure_u64(UNTYPED.encode(value, f"{endpoint}: invalid rate limit key"))
+
+    return key_of
+
+
 class RateLimiter:
     """Enforces the rate limit of one endpoint.
 
     Args:
         instances: Returns the number of instances that share the rate limit. This function is
             invoked for every incoming call.
+        observe: Receives `RateLimitKeysEvicted` diagnostic events.
     """
 
     def __init__(
-        self, endpoint: str, limit: RateLimit, instances: Callable[[], int], clock: Clock
+        self,
+        endpoint: str,
+        limit: RateLimit,
+        instances: Callable[[], int],
+        clock: Clock,
+        observe: Callable[[str, object], None],
     ) -> None:
         self._endpoint = endpoint
         self._limit = limit
         self._instances = instances
         self._clock = clock
-        self._due = -inf
-        """The theoretical arrival time of the next call, if calls were evenly spaced."""
+        self._observe = observe
+        self._due: OrderedDict[object, float] = OrderedDict()
+        """The theoretical arrival time of each key's next call, if its calls were evenly spaced.
+        The least recently used key comes first.
+        """
+        self._logged_at = -inf
+
+    async def admit(self, key: object, deadline: float) -> None:
+        """Return when a call with this key may start. See `turn` for the error."""
+        turn = self.turn(self._clock.now(), deadline, key)
+        if turn is not None:
+            await self._clock.sleep_until(turn)
 
     def protect(self, handler: Handler) -> Handler:
-        """Wrap a handler so that calls above the limit are rejected or delayed."""
+        """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
             turn = self.turn(self._clock.now(), call.deadline)
@@ -94,7 +178,7 @@ class RateLimiter:
 
         return limited
 
-    def turn(self, now: float, deadline: float) -> float | None:
+    def turn(self, now: float, deadline: float, key: object = None) -> float | None:
         """Admit a call and return the time at which it may start, or None if it needn't wait.
 
         Raises:
@@ -104,18 +188,40 @@ class RateLimiter:
         limit = self._limit
         count = max(1, self._instances()) if limit.shared else 1
         interval = count / limit.rate
-        due = max(self._due, now)
+        due = now
+        if key in self._due:
+            # Rejected calls count as use too, so that the busiest keys are evicted last.
+            self._due.move_to_end(key)
+            due = max(self._due[key], now)
+        else:
+            self._make_room(now)
         wait = due - now - (max(1.0, limit.burst / count) - 1.0) * interval
         # Allow for floating-point error in the accumulated intervals.
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
-            raise OverloadedError(
-                f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per second; "
-                f"retry in {wait:.3f} s",
-                reason="rate_limit",
-                retry_after=wait,
+            per = limit.key.removeprefix("@") if isinstance(limit.key, str) else "key"
+            scope = "" if limit.key is None else f" for each {per}"
+            raise mark_as_request_error(
+                OverloadedError(
+                    f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per "
+                    f"second{scope}; retry in {wait:.3f} s",
+                    reason="rate_limit",
+                    retry_after=wait,
+                )
             )
-        self._due = due + interval
+        self._due[key] = due + interval
         return now + wait if wait > 1e-9 else None
+
+    def _make_room(self, now: float) -> None:
+        """Forget up to two idle keys, so that the table shrinks, and evict one if it stays full."""
+        for _ in range(2):
+            if self._due and next(iter(self._due.values())) <= now:
+                self._due.popitem(last=False)
+        if len(self._due) >= limits.RATE_LIMIT_KEYS:
+            self._due.popitem(last=False)
+            if now >= self._logged_at + EVICTION_LOG_INTERVAL:
+                self._logged_at = now
+                evicted = RateLimitKeysEvicted(self._endpoint, limits.RATE_LIMIT_KEYS)
+                self._observe("service", evicted)
 
 
 class ConcurrencyLimiter:

@@ -5,7 +5,7 @@
         raise NotImplementedError  # Never runs, but type checkers require a body.
 
     receipt = await node.call(charge, "o-1", "4711", 995)
-    receipt = await charge("o-1", "4711", 995)  # Uses current_node().
+    receipt = await charge("o-1", "4711", amount_cents=995)  # Uses current_node().
 
 The short form declares only the result type, so type checkers accept any arguments:
 
@@ -17,24 +17,117 @@ The short form declares only the result type, so type checkers accept any argume
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from functools import wraps
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 import msgspec
 from msgspec import UNSET
 
+from microos._base.arguments import require_seconds, require_str
+from microos._base.handle import Handle, any_thread
+from microos.router._selection import Fallback, InstanceSelector, select
 from microos.service import _types as types
 from microos.service._current import current_node
 from microos.service._endpoint import Endpoint, TypedContract
 from microos.service._stream import Stream
 
+P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 DECLARATION = "__microos_endpoint__"
 """The name of the attribute that stores the `TypedContract` on a stub or a declared handler."""
+
+
+OPTION_NAMES = frozenset({"timeout", "key", "node", "version", "labels", "fallback"})
+
+CallOptions = tuple[float | None, str | None, InstanceSelector | None]
+"""The timeout, the affinity key and the selector of a call."""
+
+
+def call_options(
+    timeout: float | None = None,
+    key: str | None = None,
+    node: str | None = None,
+    version: str | None = None,
+    labels: Mapping[str, str] | None = None,
+    fallback: Fallback = "none",
+) -> CallOptions:
+    """Validate the options of `Node.with_options`."""
+    if timeout is not None:
+        require_seconds("timeout", timeout)
+    if key is not None:
+        require_str("key", key)
+    return timeout, key, select(node, version, labels, fallback)
+
+
+def take_options(
+    contract: TypedContract, keywords: dict[str, Any], names: frozenset[str]
+) -> dict[str, Any]:
+    """Remove and return the keywords that name one of the options but none of the parameters."""
+    options, parameters = {}, contract.keyword_names or ()
+    for name in [*keywords]:
+        if name in names and name not in parameters:
+            options[name] = keywords.pop(name)
+    return options
+
+
+class Caller(Handle):
+    """Makes calls with a fixed set of options, such as a timeout.
+
+    Don't instantiate this class; use `Node.with_options`. A caller is immutable and reusable.
+
+    Example:
+        >>> jobs = microos.Service("jobs")
+        >>> @jobs.rpc
+        ... async def describe(name: str, *, timeout: int = 60) -> str:
+        ...     return f"{name} may run for {timeout} s"
+        >>> await node.with_options(timeout=2.0).call(describe, "backup", timeout=3600)
+        'backup may run for 3600 s'
+    """
+
+    def __init__(self, start: Callable[..., Any], options: CallOptions) -> None:
+        self._start = start
+        self._options = options
+
+    @overload
+    def call(
+        self,
+        callee: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def call(  # type: ignore[overload-overlap]
+        self,
+        callee: Callable[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Stream[R]: ...
+    @overload
+    def call(
+        self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
+    @any_thread
+    def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Call an endpoint. The result, errors and cancellation are as for `Node.call`.
+
+        Args:
+            callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.
+            arguments: The handler's positional arguments.
+            keywords: The handler's keyword arguments. None of them is taken for an option.
+        """
+        return self._start(contract_of(callee), arguments, keywords, self._options, ())
+
+
+def _call_stub(stub: object, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+    """Call a stub through the current node, passing every keyword on to the handler."""
+    node = current_node()
+    return (node.with_options() if keywords else node).call(stub, *arguments, **keywords)
 
 
 class _RemoteBase:
@@ -63,18 +156,19 @@ class Remote(_RemoteBase, Generic[R]):
         5
     """
 
-    def __call__(self, *arguments: Any) -> Coroutine[Any, Any, R]:
+    def __call__(self, /, *arguments: Any, **keywords: Any) -> Coroutine[Any, Any, R]:
         """Call the endpoint through the current node, and return an awaitable for the result.
 
         Errors and cancellation behave as for `Node.call`.
 
         Args:
             arguments: The handler's positional arguments.
+            keywords: The handler's keyword arguments.
 
         Raises:
             RuntimeError: If there is no current node.
         """
-        call: Coroutine[Any, Any, R] = current_node().call(self, *arguments)
+        call: Coroutine[Any, Any, R] = _call_stub(self, arguments, keywords)
         return call
 
 
@@ -96,16 +190,17 @@ class RemoteStream(_RemoteBase, Generic[T]):
         [995, 1200]
     """
 
-    def __call__(self, *arguments: Any) -> Stream[T]:
+    def __call__(self, /, *arguments: Any, **keywords: Any) -> Stream[T]:
         """Call the endpoint through the current node, and return a `Stream` of its results.
 
         Args:
             arguments: The handler's positional arguments.
+            keywords: The handler's keyword arguments.
 
         Raises:
             RuntimeError: If there is no current node.
         """
-        stream: Stream[T] = current_node().call(self, *arguments)
+        stream: Stream[T] = _call_stub(self, arguments, keywords)
         return stream
 
 
@@ -124,8 +219,8 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
         )
 
         @wraps(function)
-        def call(*arguments: Any) -> Any:
-            return current_node().call(call, *arguments)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return _call_stub(call, arguments, keywords)
 
         setattr(call, DECLARATION, declaration)
         return call  # type: ignore[return-value]

@@ -232,6 +232,7 @@ class Service:
         burst: int | None = ...,
         shared: bool = ...,
         wait: bool = ...,
+        rate_key: str | Callable[..., object] | None = ...,
         internal: bool = ...,
         scope: str | None = ...,
         public: bool = ...,
@@ -247,6 +248,7 @@ class Service:
         burst: int | None = None,
         shared: bool = False,
         wait: bool = False,
+        rate_key: str | Callable[..., object] | None = None,
         internal: bool = False,
         scope: str | None = None,
         public: bool = False,
@@ -258,7 +260,7 @@ class Service:
         cancelled by the caller.
 
         Args:
-            handler: A function with annotated positional parameters and an annotated result. `def`
+            handler: A function with annotated parameters and an annotated result. `def`
                 functions run in a worker thread. A generator streams its results, and a parameter
                 of type `AsyncIterator[T]` (`Iterator[T]` in a `def` function) receives a stream.
             idempotent: Whether a call can be repeated without additional side effects, which makes
@@ -273,6 +275,10 @@ class Service:
             shared: Whether `rate` applies to all instances combined. Defaults to False.
             wait: Whether excess calls are delayed instead of rejected, as long as their deadline
                 allows. Defaults to False.
+            rate_key: Gives each key a rate limit of its own. Pass the name of a parameter, a
+                function that takes some of the handler's parameters by name and returns the key,
+                `"@account"` for the authenticated account, or `"@service"` for the calling service.
+                By default, all calls share one limit.
             internal: Whether to hide the endpoint from service discovery. A hidden endpoint can
                 still be called. Defaults to False.
             scope: A scope that the caller's account must have, such as `"orders:write"`. By default
@@ -285,8 +291,9 @@ class Service:
             omitted.
 
         Raises:
-            TypeError: If the function isn't a valid handler, if `burst`, `shared` or `wait` is
-                given without `rate`, or if both `scope` and `public` are given.
+            TypeError: If the function isn't a valid handler, if `burst`, `shared`, `wait` or
+                `rate_key` is given without `rate`, if `rate_key` names an unknown parameter, or if
+                both `scope` and `public` are given.
             ValueError: If the service already has an endpoint with that name, the function is
                 already declared, or the timeout isn't positive.
 
@@ -308,9 +315,11 @@ class Service:
                 if not isinstance(rate, Real):
                     raise TypeError(f"{self.name}: rate must be a number, got {rate!r}")
                 burst_size = max(1, round(rate / 10)) if burst is None else burst
-                limit = RateLimit(rate, burst_size, shared, wait)
+                limit = RateLimit(rate, burst_size, shared, wait, rate_key)
             elif burst is not None or shared or wait:
                 raise TypeError(f"{self.name}: `burst`, `shared` and `wait` require `rate`")
+            elif rate_key is not None:
+                raise TypeError(f"{self.name}: `rate_key` requires `rate`")
             endpoint = Endpoint(
                 self.name,
                 handler,
@@ -414,6 +423,7 @@ class Service:
             second = ([], [str], [Event]) if durable else ([], [str])
             if (
                 has_streams
+                or endpoint.keyword_only
                 or kinds[:1] == [Event]
                 or len(kinds) not in (1, 2)
                 or kinds[1:] not in second
@@ -421,7 +431,8 @@ class Service:
                 raise TypeError(
                     f"{endpoint.name}: a message handler must accept the message value as its "
                     "first argument, optionally followed by the topic (str) or, with "
-                    "durable=True, the event (microos.Event); streams are not supported"
+                    "durable=True, the event (microos.Event); streams and keyword-only parameters "
+                    "are not supported"
                 )
             self._declare(endpoint)
             if durable:

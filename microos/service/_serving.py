@@ -63,7 +63,7 @@ from microos.rpc.messages import COMMAND, JSON, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._endpoint import Endpoint
-from microos.service._protection import ConcurrencyLimiter, RateLimiter
+from microos.service._protection import BY_ACCOUNT, BY_SERVICE, ConcurrencyLimiter, RateLimiter
 from microos.service._service import Service
 from microos.service._types import is_async
 from microos.settings import RpcSettings
@@ -109,7 +109,9 @@ class HandlerCall(msgspec.Struct):
     endpoint: str
     """The endpoint name, as `service.function`."""
     arguments: tuple[Any, ...]
-    """The decoded positional arguments for the handler."""
+    """The decoded arguments in the order of the handler's parameters, however the caller passed
+    them. Trailing defaults may be omitted, and keyword-only parameters are in `keywords`.
+    """
     metadata: Metadata
     """The metadata that the caller sent. Its keys are case-insensitive."""
     caller: str
@@ -127,6 +129,8 @@ class HandlerCall(msgspec.Struct):
     """The account on whose behalf the call is made, or None if the call carries no valid token."""
     node: str = ""
     """The ID of the calling node, taken from the connection."""
+    keywords: dict[str, Any] = {}
+    """The value of each keyword-only parameter, including those left at their defaults."""
 
 
 class HandlerFailed(msgspec.Struct, frozen=True):
@@ -203,6 +207,11 @@ def serve_endpoints(
             runner = application if is_async(endpoint.handler) else threads
             if service._is_reserved:
                 runner = HandlerRunner(SameLoopAdapter(), None)
+            limit, limiter = endpoint.limit, None
+            if limit is not None:
+                count = partial(instances, service.name)
+                limiter = RateLimiter(endpoint.name, limit, count, clock, observe)
+            is_keyed = limit is not None and limit.key is not None
             handler = _bind(
                 endpoint,
                 runner,
@@ -212,12 +221,12 @@ def serve_endpoints(
                 clock,
                 settings.idle,
                 access,
+                limiter if is_keyed else None,
             )
             if load is not None:
                 handler = load.protect(handler)
-            if endpoint.limit is not None:
-                count = partial(instances, service.name)
-                handler = RateLimiter(endpoint.name, endpoint.limit, count, clock).protect(handler)
+            if limiter is not None and not is_keyed:
+                handler = limiter.protect(handler)
             bound[endpoint.name] = handler
     return bound
 
@@ -231,11 +240,14 @@ def _bind(
     clock: Scheduler,
     idle: float,
     access: Authorizer,
+    keyed_limiter: RateLimiter | None,
 ) -> Handler:
     """Build the request handler for one endpoint.
 
     Args:
         node: The object that `current_node()` returns inside middleware.
+        keyed_limiter: The endpoint's rate limiter, if it has keys. Unlike other limits, it applies
+            after authorization, so that a denied call can't use up someone else's allowance.
     """
     name = endpoint.name
     has_streams = endpoint.yields or endpoint.stream_index is not None
@@ -243,13 +255,15 @@ def _bind(
     adapter, is_coroutine = runner.adapter, is_async(endpoint.handler)
     if endpoint.yields:
         send_all = _send_async_items if is_coroutine else _send_items
-        handler = adapter.adapt(partial(send_all, endpoint.handler), has_streams=True)
+        handler = adapter.adapt(partial(send_all, endpoint.invoke), has_streams=True)
     else:
-        handler = adapter.adapt(endpoint.handler, has_streams=has_streams)
+        handler = adapter.adapt(endpoint.invoke, has_streams=has_streams)
     # Fast path: without middleware or streams, decode the arguments, run the handler and encode the
     # result in a single hop to the application's thread.
     serve = adapter.adapt(partial(_serve_async if is_coroutine else _serve, endpoint))
     decode = adapter.adapt(partial(_arguments_async if is_coroutine else _arguments, endpoint))
+    decode_keyed = adapter.adapt(partial(_keyed_async if is_coroutine else _keyed, endpoint))
+    keyword_only = endpoint.keyword_only
 
     async def innermost(call: HandlerCall) -> Any:
         current = Call(
@@ -262,17 +276,29 @@ def _bind(
             call.identity,
             call.node,
         )
+        values = call.arguments
+        if keyword_only or call.keywords:
+            if call.keywords.keys() != set(keyword_only):
+                raise TypeError(
+                    f"middleware may only replace the values in call.keywords; expected the names "
+                    f"{list(keyword_only)}, got {list(call.keywords)}"
+                )
+            values = (*values, *map(call.keywords.__getitem__, keyword_only))
         with call_context(runner.node, current):
-            return await call._run(*call.arguments)
+            return await call._run(*values)
 
     chain = compose(middleware, innermost) if middleware else None
     outer_node = runner.node if chain is None else node
+    needs_steps = chain is not None or keyed_limiter is not None
 
     def run(call: Call, arguments: tuple[Any, ...], function: Function) -> Awaitable[Any]:
         """Run a function through the middleware chain, if there is one."""
         if chain is None:
             return function(*arguments)
-        metadata = Metadata(call.metadata)
+        metadata, keywords = Metadata(call.metadata), {}
+        if keyword_only:
+            keywords = dict(zip(keyword_only, arguments[-len(keyword_only) :], strict=True))
+            arguments = arguments[: -len(keyword_only)]
         return _through_middleware(
             chain,
             HandlerCall(
@@ -286,13 +312,32 @@ def _bind(
                 function,
                 call.identity,
                 call.node,
+                keywords,
             ),
         )
 
-    async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:
-        """Serve a call that uses streaming or middleware, decoding and encoding separately."""
-        is_json, streams = bool(incoming.flags & JSON), incoming.streams
+    async def decode_within_limit(
+        limiter: RateLimiter, call: Call, incoming: IncomingCall
+    ) -> tuple[Any, ...]:
+        """Apply a keyed rate limit, before decoding the arguments if the key doesn't need them."""
+        arguments: tuple[Any, ...]
+        if endpoint.rate_key is not None:
+            key, arguments = await decode_keyed(incoming)
+            await limiter.admit(key, call.deadline)
+            return arguments
+        assert endpoint.limit is not None
+        keys = {BY_SERVICE: call.caller, BY_ACCOUNT: call.identity and call.identity.name}
+        await limiter.admit(keys[str(endpoint.limit.key)], call.deadline)
         arguments = await decode(incoming)
+        return arguments
+
+    async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:
+        """Serve a call that uses streams, middleware or a keyed rate limit, one step at a time."""
+        is_json, streams = bool(incoming.flags & JSON), incoming.streams
+        if keyed_limiter is None:
+            arguments = await decode(incoming)
+        else:
+            arguments = await decode_within_limit(keyed_limiter, call, incoming)
         function = handler
         if streams is not None and endpoint.yields:
             function = _stream_results(endpoint, handler, adapter, streams.results, is_json)
@@ -393,7 +438,7 @@ def _bind(
                     endpoint.check_streams(incoming.flags)
                 if has_streams:
                     body = await run_while_allowed(call, incoming)
-                elif chain is not None:
+                elif needs_steps:
                     body = await run_in_steps(call, incoming)
                 else:
                     body = await serve(incoming)
@@ -476,12 +521,12 @@ def _bind_function(
 
 
 async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
-    value = await endpoint.handler(*_arguments(endpoint, incoming))
+    value = await endpoint.invoke(*_arguments(endpoint, incoming))
     return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
 def _serve(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
-    value = endpoint.handler(*_arguments(endpoint, incoming))
+    value = endpoint.invoke(*_arguments(endpoint, incoming))
     return endpoint.result(value, is_json=bool(incoming.flags & JSON))
 
 
@@ -493,6 +538,16 @@ def _arguments(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
     if incoming.on_start is not None:
         incoming.on_start()
     return endpoint.arguments(incoming.body, is_json=bool(incoming.flags & JSON))
+
+
+async def _keyed_async(endpoint: Endpoint, incoming: IncomingCall) -> tuple[int, tuple[Any, ...]]:
+    return _keyed(endpoint, incoming)
+
+
+def _keyed(endpoint: Endpoint, incoming: IncomingCall) -> tuple[int, tuple[Any, ...]]:
+    assert endpoint.rate_key is not None
+    arguments = _arguments(endpoint, incoming)
+    return endpoint.rate_key(arguments), arguments
 
 
 async def _send_async_items(

@@ -1,12 +1,11 @@
 """Validates a handler's type hints, which are its contract, and derives its schema from them.
 
-    async def place(order: Order, count: int = 1) -> Receipt
+    async def place(order: Order, count: int = 1, *, gift: bool = False) -> Receipt
 
-    parameters   order: Order, count: int = 1      positional and annotated
-    arguments    [{"id": ..., "total": ...}, 2]    a MessagePack array; defaults may be omitted
+    arguments    [{"id": ...}, 2], {"gift": true}  MessagePack; defaults may be omitted
     result       {"order_id": ...}                 MessagePack
     streams      AsyncIterator[Order]              as a parameter, or as the result of a generator
-    schema       {"arguments": {array of Order, integer}, "returns": ..., "$defs": ...}   JSON
+    schema       {"arguments": {array}, "keywords": {object}, "returns": ..., "$defs": ...}   JSON
 
 Every parameter and the return value must be annotated with a type that `microos._values` supports.
 """
@@ -21,7 +20,9 @@ from collections.abc import (
     Callable,
     Generator,
     Iterator,
+    Sequence,
 )
+from types import FunctionType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
@@ -34,7 +35,9 @@ ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)
 """The annotations that denote a stream in an `async def` function."""
 SYNC_STREAMS = (Generator, Iterator)
 """The annotations that denote a stream in a `def` function."""
-POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+OMITTED: Any = object()
+"""What a `binder` returns for a parameter that was left at its default."""
 _json = msgspec.json.Encoder(order="deterministic")
 
 
@@ -55,6 +58,8 @@ class HandlerParameter(msgspec.Struct, frozen=True):
     is_stream: bool = False
     field: Any = None
     """pydantic's `FieldInfo`, if the parameter is declared as `limit: int = Field(10, gt=0)`."""
+    is_positional_only: bool = False
+    is_keyword_only: bool = False
 
     def new_default(self) -> Any:
         return self.field.get_default(call_default_factory=True) if self.field else self.default
@@ -85,7 +90,7 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
         name: The endpoint name, for error messages.
 
     Raises:
-        TypeError: If `handler` isn't a function, or a parameter is unannotated or not positional.
+        TypeError: If `handler` isn't a function, or a parameter is unannotated or variadic.
     """
     yields = inspect.isasyncgenfunction(handler) or inspect.isgeneratorfunction(handler)
     if inspect.ismethod(handler):
@@ -101,10 +106,10 @@ def signature(name: str, handler: Handler) -> HandlerSignature:
         ) from error
     parameters = inspect.signature(handler).parameters.values()
     for parameter in parameters:
-        if parameter.kind not in POSITIONAL:
+        if parameter.kind in VARIADIC:
             raise TypeError(
-                f"{name}: parameter `{parameter}` is not positional; handlers support only "
-                "positional parameters, so use a dataclass for named options"
+                f"{name}: parameter `{parameter}` is variadic; declare each parameter by name, or "
+                "accept a list or a dict"
             )
     for hinted in (*(parameter.name for parameter in parameters), "return"):
         if hinted == "self" and hinted not in hints:
@@ -139,18 +144,58 @@ def _parameter(
 ) -> HandlerParameter:
     kind, is_stream = _item_type(name, parameter.name, hint, of_async)
     default = msgspec.NODEFAULT if parameter.default is parameter.empty else parameter.default
+    field: Any = None
     if type(default).__name__ == "FieldInfo":
-        field: Any = default
+        field = default
         kind = Annotated[kind, *field.metadata] if field.metadata else kind
         default = (
             msgspec.NODEFAULT
             if field.is_required()
             else field.get_default(call_default_factory=True)
         )
-        return HandlerParameter(parameter.name, kind, default, is_stream, field)
-    if is_stream and default is not msgspec.NODEFAULT:
+    elif is_stream and default is not msgspec.NODEFAULT:
         raise TypeError(f"{name}: stream parameter `{parameter.name}` cannot have a default value")
-    return HandlerParameter(parameter.name, kind, default, is_stream)
+    return HandlerParameter(
+        parameter.name,
+        kind,
+        default,
+        is_stream,
+        field,
+        is_positional_only=parameter.kind is parameter.POSITIONAL_ONLY,
+        is_keyword_only=parameter.kind is parameter.KEYWORD_ONLY,
+    )
+
+
+def binder(
+    name: str, parameters: Sequence[HandlerParameter], *, is_strict: bool
+) -> Callable[..., tuple[Any, ...]]:
+    """Return a function that has these parameters and returns its arguments in their order.
+
+    As in `dataclasses`, the function is compiled from source, so that the interpreter itself binds
+    the arguments and words the errors. The source contains nothing but the parameter names.
+
+    Args:
+        is_strict: Whether positional-only parameters reject keywords. Only callers enforce this,
+            because a JSON object has no other way to pass them.
+    """
+    positional = [each for each in parameters if not each.is_keyword_only]
+    keyword_only = parameters[len(positional) :]
+    words = [each.name for each in parameters]
+    if keyword_only:
+        words.insert(len(positional), "*")
+    if is_strict and (count := sum(each.is_positional_only for each in positional)):
+        words.insert(count, "/")
+    values = "".join(f"{each.name}, " for each in parameters)
+    bind: FunctionType = eval(f"lambda {', '.join(words)}: ({values})", {})
+    bind.__qualname__ = name
+    bind.__defaults__ = (OMITTED,) * (len(positional) - required_count(positional))
+    bind.__kwdefaults__ = {each.name: OMITTED for each in keyword_only if not each.required}
+    return bind
+
+
+def required_count(positional: Sequence[HandlerParameter]) -> int:
+    """Return the smallest number of positional arguments that covers every required parameter."""
+    return max((number for number, each in enumerate(positional, 1) if each.required), default=0)
 
 
 def _item_type(name: str, hinted: str, hint: Any, of_async: bool) -> tuple[Any, bool]:
@@ -188,6 +233,9 @@ def is_stream(kind: Any) -> bool:
 def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempotent: bool) -> bytes:
     """Return the JSON Schemas of an endpoint's arguments and result, with shared definitions.
 
+    `arguments` describes the parameters that can be passed by position, and `keywords`, if present,
+    the keyword-only ones. Each parameter's name is the `title` of its schema.
+
     A stream is described by the schema of its items. This schema appears under `takes` for an input
     stream, and under `yields` (instead of `returns`) for an output stream. The encoding is
     deterministic, so equal types produce equal bytes. The handler's docstring, if it has one,
@@ -201,13 +249,16 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
     )
     (result,), rendered = json_schemas([codec_of(signature.returns, name)], "serialization")
     definitions = rendered | definitions
-    items, takes = [], {}
+    items, keywords, takes = [], {}, {}
     for parameter, item in zip(signature.parameters, item_schemas, strict=True):
         item["title"] = parameter.name
         if parameter.is_stream:
             takes = {"takes": item}
             continue
-        items.append(item)
+        if parameter.is_keyword_only:
+            keywords[parameter.name] = item
+        else:
+            items.append(item)
         if not parameter.required and not (parameter.field and parameter.field.default_factory):
             try:
                 item["default"] = msgspec.Raw(UNTYPED.render(parameter.default, ""))
@@ -216,12 +267,16 @@ def schema(name: str, signature: HandlerSignature, handler: Handler, *, idempote
                     f"{name}: the default value of `{parameter.name}` is not JSON serializable: "
                     f"{error}; use a JSON-compatible value or None"
                 ) from error
+    values = [each for each in signature.parameters if not each.is_stream]
     arguments = {
         "type": "array",
         "prefixItems": items,
-        "minItems": sum(p.required for p in signature.parameters if not p.is_stream),
+        "minItems": required_count(values[: len(items)]),
         "maxItems": len(items),
     }
+    if keywords:
+        required = sorted(each.name for each in values[len(items) :] if each.required)
+        takes["keywords"] = {"type": "object", "properties": keywords, "required": required}
     returned = {"yields" if signature.yields else "returns": result}
     about: dict[str, Any] = {"idempotent": True} if idempotent else {}
     # Any other callable, such as a `partial`, would inherit the docstring of its class.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from datetime import UTC, datetime
 from typing import Any, cast
@@ -380,6 +380,7 @@ class FakeNode:
         idempotent: bool,
         timeout: float,
         only: InstanceSelector | None,
+        keywords: Mapping[str, Any],
     ) -> Coroutine[Any, Any, bytes]:
         """Echo the arguments. `orders.refuse`, `orders.pay` and `orders.reserve` fail."""
         self.calls.append((endpoint, idempotent, arguments, timeout, only))
@@ -391,7 +392,7 @@ class FakeNode:
                 raise RemoteError("orders.pay failed") from UncertainError("the write timed out")
             if endpoint == "orders.reserve":
                 raise type("SoldOut", (ConflictError,), {"__module__": "shop"})("sold out")
-            return msgspec.json.encode(arguments)
+            return msgspec.json.encode([*arguments, keywords] if keywords else arguments)
 
         return respond()
 

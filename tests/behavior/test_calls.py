@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, cast
 
@@ -42,6 +43,80 @@ async def test_local_remote_and_nested_calls_return_the_result(app: App) -> None
         receipts = await app.gather(*(partial(node.call, place, order) for order in orders))
         assert receipts == [Receipt(order=order, total=4 * order.count) for order in orders]
         assert await node.call(microos.remote("prices.price", returns=int), "book") == 4
+
+
+async def test_keywords_reach_the_handler_even_if_they_name_an_option(app: App) -> None:
+    shop = Service("shop")
+
+    @shop.rpc
+    async def find(key: str, limit: int = 1, skip: int = 0, *, timeout: int = 9) -> list[Any]:
+        return [key, limit, skip, timeout]
+
+    @shop.rpc
+    async def scale(*, numbers: AsyncIterator[int], by: int = 1) -> AsyncIterator[int]:
+        async for number in numbers:
+            yield number * by
+
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+        yield 2
+
+    await app.open(shop)
+    node = await app.open()
+    untyped = microos.remote("shop.find", returns=list[Any])
+
+    assert await node.call(find, key="a", skip=2) == ["a", 1, 2, 9]
+    assert await node.call(find, "a", timeout=0, version="0") == ["a", 1, 0, 0]
+    assert await node.with_options(key="b").call(untyped, key="a", timeout=0) == ["a", 1, 0, 0]
+    assert [n async for n in node.call(scale, by=3, numbers=numbers())] == [3, 6]
+    with pytest.raises(NoMemberError):
+        await node.with_options(version="2").call(find, key="a")
+    with pytest.raises(TypeError, match=r"shop\.find\(\) got multiple values for argument 'key'"):
+        await node.call(find, "a", key="b")
+    with pytest.raises(RejectedError, match=r"has a parameter 'timeout'.*with_options"):
+        await node.call(untyped, "a", timeout=30)
+
+
+async def test_stubs_and_middleware_pass_keywords_on(app: App) -> None:
+    shop, seen = Service("shop"), []
+
+    @shop.rpc
+    async def price(item: str, count: int = 1, *, key: str = "", tax: int = 0) -> list[Any]:
+        return [item, count, key, tax]
+
+    @shop.rpc
+    async def quote() -> list[Any]:
+        return await microos.remote("shop.price", returns=list[Any])(item="pen", key="k")
+
+    @microos.middleware("call", "handler")
+    async def watch(call: Any, proceed: Any) -> Any:
+        if call.endpoint == "shop.price":
+            seen.append((call.arguments, dict(call.keywords)))
+            call.keywords["tax"] = call.keywords.get("tax", 0) + 10
+        return await proceed(call)
+
+    node = await app.open(shop, middleware=[watch])
+
+    assert await node.call(quote) == ["pen", 1, "k", 20]
+    assert seen == [((), {"item": "pen", "key": "k"}), (("pen", 1), {"key": "k", "tax": 10})]
+
+
+async def test_a_keyed_rate_limit_applies_to_each_key_separately(app: App) -> None:
+    shop = Service("shop")
+
+    @shop.rpc(rate=0.001, rate_key=lambda order: order.item)
+    async def place(note: str, order: Order) -> None: ...
+
+    await app.open(shop)
+    node = await app.open()
+
+    await node.call(place, "a", Order(item="book"))
+    await node.call(place, "a", Order(item="pen"))
+    with pytest.raises(microos.OverloadedError, match="for each key") as caught:
+        await node.call(place, order=Order(item="book", count=2), note="b")
+
+    assert caught.value.reason == "rate_limit"
+    assert 0 < cast(float, caught.value.facts["retry_after"]) <= 1000
 
 
 async def test_a_def_handler_uses_its_node_from_a_worker_thread(app: App) -> None:

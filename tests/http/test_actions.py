@@ -42,7 +42,7 @@ class Item:
 
 
 @shop.rpc
-def price(item: Item, count: int = 1, currency: str = "EUR") -> str:
+def price(item: Item, count: int = 1, *, currency: str = "EUR") -> str:
     if item.cents < 0:
         raise ValueError("the price is negative")
     return f"{count * item.cents} {currency}"

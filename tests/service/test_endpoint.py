@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
+from itertools import permutations
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -64,7 +65,6 @@ async def untyped(order, count: int) -> None: ...  # type: ignore[no-untyped-def
 async def untyped_result(count: int): ...  # type: ignore[no-untyped-def] # noqa: ANN201
 async def many(*orders: Order) -> None: ...
 async def named(**orders: Order) -> None: ...
-async def keyword(order: Order, *, count: int) -> None: ...
 async def either(what: Order | Receipt) -> None: ...
 async def textlike(what: str | Decimal) -> None: ...
 async def alien(lock: threading.Thread) -> None: ...
@@ -103,9 +103,8 @@ async def async_with_plain_stream(orders: Iterator[Order]) -> None: ...
     [
         (untyped, "`order` is missing a type annotation"),
         (untyped_result, "`return` is missing a type annotation"),
-        (many, r"parameter `\*orders: .*` is not positional"),
-        (named, r"parameter `\*\*orders: .*` is not positional"),
-        (keyword, "parameter `count: .*` is not positional"),
+        (many, r"parameter `\*orders: .*` is variadic"),
+        (named, r"parameter `\*\*orders: .*` is variadic"),
         (either, "may not contain more than one dataclass"),
         (textlike, "may not contain more than one str-like type"),
         (alien, "Thread objects cannot be encoded"),
@@ -141,14 +140,89 @@ def test_an_overlong_name_is_rejected() -> None:
 # At the caller.
 
 
-@pytest.mark.parametrize("arguments", [(), (ORDER, 1, None, 4)])
-def test_a_wrong_number_of_arguments_is_rejected_at_the_caller(arguments: tuple[Any, ...]) -> None:
-    with pytest.raises(
-        TypeError, match=rf"shop\.place: expected 1 to 3 arguments, got {len(arguments)}"
-    ):
-        PLACE.encode(arguments)
-    with pytest.raises(TypeError, match="expected 0 arguments, got 1"):
-        NOTHING.encode((1,))
+def ship(order: int, /, count: int, note: str = "", *, to: str, gift: bool = False) -> list[Any]:
+    return [order, count, note, to, gift]
+
+
+SHIP = endpoint(ship)
+
+
+@given(
+    st.integers(0, 4),
+    st.dictionaries(st.sampled_from(["order", "count", "note", "to", "gift", "gfit"]), st.none()),
+)
+def test_arguments_are_bound_as_python_binds_them(count: int, names: dict[str, None]) -> None:
+    values = {"order": 7, "count": 8, "note": "b", "to": "Oslo", "gift": True, "gfit": True}
+    arguments: Any = (1, 2, "a", 4)[:count]
+    keywords: Any = {name: values[name] for name in sorted(names)}
+    untyped = TypedContract("shop.ship", Any, idempotent=False, timeout=None)
+
+    try:
+        expected: object = ship(*arguments, **keywords)
+    except TypeError as error:
+        expected = error
+
+    if isinstance(expected, TypeError):
+        with pytest.raises(TypeError) as at_caller:
+            SHIP.encode_call(arguments, keywords)
+        assert str(at_caller.value) == f"shop.{expected}"
+        if "order" not in keywords:  # The callee accepts positional-only arguments by name.
+            with pytest.raises(RejectedError) as at_callee:
+                SHIP.arguments(untyped.encode_call(arguments, keywords))
+            assert str(at_callee.value) == f"shop.{expected}"
+    else:
+        for contract in (SHIP, untyped):
+            body = contract.encode_call(arguments, keywords)
+            assert SHIP.invoke(*SHIP.arguments(body)) == expected
+
+
+def v1(a: str, b: str = "", *, x: str = "", y: str = "") -> dict[str, str]:
+    return locals()
+
+
+def appended(a: str, b: str = "", c: str = "", *, y: str = "", x: str = "") -> dict[str, str]:
+    return locals()
+
+
+def inserted(a: str, c: str = "", b: str = "", *, y: str = "") -> dict[str, str]:
+    return locals()
+
+
+def starred(a: str, c: str = "", *, x: str = "", b: str = "") -> dict[str, str]:
+    return locals()
+
+
+def swapped(b: str, a: str = "") -> dict[str, str]:
+    return locals()
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours"), list(permutations([v1, appended, inserted, starred, swapped], 2))
+)
+def test_another_version_never_binds_a_value_to_the_wrong_parameter(
+    theirs: Callable[..., Any], ours: Callable[..., Any]
+) -> None:
+    caller, callee = endpoint(theirs), endpoint(ours)
+    names = [each.name for each in caller.parameters]
+    known = {each.name for each in callee.parameters}
+
+    # Each value is the name of the parameter that it is meant for.
+    for count in range(1, len(names) - len(caller.keyword_only) + 1):
+        for keywords in ({}, *({name: name} for name in names[count:])):
+            given = {*names[:count], *keywords}
+            body = caller.encode_call((*names[:count],), keywords)
+            if given <= known and callee.parameters[0].name in given:
+                received = callee.invoke(*callee.arguments(body))
+                assert received == {name: name * (name in given) for name in known}
+            else:
+                with pytest.raises(RejectedError):
+                    callee.arguments(body)
+
+
+def test_a_renamed_parameter_is_still_bound_by_position() -> None:
+    def renamed(first: str, second: str) -> None: ...
+
+    assert endpoint(v1).arguments(endpoint(renamed).encode(("a", "b"))) == ("a", "b", "", "")
 
 
 # Arguments.
@@ -172,7 +246,7 @@ def test_no_arguments_are_an_empty_array() -> None:
     assert NOTHING.arguments(NOTHING.encode(())) == ()
 
 
-FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1 to 3 arguments"
+FIRST, MALFORMED = "argument 'order' is not a valid Order", "malformed arguments"
 
 
 @pytest.mark.parametrize(
@@ -181,10 +255,9 @@ FIRST, COUNT = "argument 'order' is not a valid Order", "expected 1 to 3 argumen
         (({**MAP, "id": 3},), FIRST, "$[0].id", "Expected `str`, got `int`"),
         (({"id": "o", "card": "v"},), FIRST, "$[0]", "Object missing required field `total_cents`"),
         ((ORDER, "2"), "argument 'count' is not a valid int", "$[1]", "Expected `int`, got `str`"),
-        ((), COUNT, "$", "got 0"),
-        ((ORDER, 2, "gift", 4), COUNT, "$", "got 4"),
-        ({"order": ORDER}, COUNT, "$", "Expected `array`, got `object`"),
-        (None, COUNT, "$", "Expected `array`, got `None`"),
+        ({"k": {"order": {**MAP, "id": 3}}}, FIRST, "$.order.id", "Expected `str`, got `int`"),
+        ({"order": ORDER}, MALFORMED, "$", "Object contains unknown field `order`"),
+        (None, MALFORMED, "$", "Expected `object | array`, got `None`"),
     ],
 )
 def test_a_wrong_argument_is_a_bad_request_that_names_the_argument_and_its_type(

@@ -12,6 +12,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._admin.operations.service_statistics import signature_of
 from microos.service._endpoint import Endpoint
 
 
@@ -71,6 +72,21 @@ def test_the_schema_of_nested_dataclasses_equals_their_declaration() -> None:
         },
         "returns": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Line"}},
         "$defs": {"Line": line, "Basket": basket},
+    }
+
+
+def test_keyword_only_parameters_are_described_by_name() -> None:
+    async def ship(order: int = 0, *, to: str, gift: bool = False) -> None: ...
+
+    found = schema(ship)
+    parameters, _ = signature_of(found)
+
+    assert (found["arguments"]["minItems"], found["arguments"]["maxItems"]) == (0, 1)
+    assert parameters["required"] == ["to"]
+    assert parameters["properties"] == {
+        "order": {"type": "integer", "title": "order", "default": 0},
+        "to": {"type": "string", "title": "to"},
+        "gift": {"type": "boolean", "title": "gift", "default": False},
     }
 
 

@@ -51,6 +51,11 @@ def prices(items: Iterator[str]) -> Iterator[int]:
     yield from map(len, items)
 
 
+@shop.rpc(rate=1, rate_key="key")
+async def search(key: int, limit: int = 10, skip: int = 0, *, exact: bool = False) -> list[str]:
+    return [str(key)] * exact * (limit - skip)
+
+
 @microos.remote("shop.find", idempotent=True)
 async def find(item: str) -> int | None: ...
 
@@ -80,6 +85,29 @@ async def right(node: microos.Node) -> None:
         assert_type((await anext(events)).value, int)
 
 
+async def right_with_keywords(node: microos.Node) -> None:
+    assert_type(await node.call(left, count=1, item="book"), int)
+    assert_type(await node.call(search, key=1, skip=5, exact=True), list[str])
+    assert_type(await node.call(search, 1, timeout=1.0), list[str])
+    assert_type(await node.call(price, "a", count=1), int | None)
+    assert_type(await node.call(microos.remote("shop.left", returns=int), item="a"), int)
+    assert_type(await microos.remote("shop.left", returns=int)(item="a"), int)
+    assert_type(node.call(export, month="2026-12"), Stream[bytes])
+    caller = node.with_options(timeout=1.0, key="a")
+    assert_type(await caller.call(search, key=1, exact=True), list[str])
+    assert_type(await caller.call(price, "a", count=1), int | None)
+    assert_type(caller.call(convert, parts=parts()), Stream[str])
+
+
+async def wrong_with_keywords(node: microos.Node) -> None:
+    await node.call(search, 1, exact="yes")  # type: ignore[call-overload]
+    await node.call(search, 1, exakt=True)  # type: ignore[call-overload]
+    await node.call(search, key="a")  # type: ignore[call-overload]
+    await node.call(search, 1, 2, 3, True)  # type: ignore[call-overload]
+    await node.with_options(timeout="1").call(search, 1)  # type: ignore[arg-type]
+    await node.with_options().call(search, 1, timeout=1.0)  # type: ignore[call-overload]
+
+
 async def wrong(node: microos.Node) -> None:
     await node.call(left, "book")  # type: ignore[arg-type]
     await node.call(left, "book", "1")  # type: ignore[arg-type, call-arg]
@@ -98,6 +126,8 @@ def right_in_threads(node: blocking.Node) -> None:
     assert_type(node.call(find, "a"), int | None)
     with node.call(export, "2026-12") as lines:
         assert_type(next(lines), bytes)
+    assert_type(node.call(search, key=1, exact=True), list[str])
+    assert_type(node.with_options(timeout=1.0).call(search, 1, skip=2), list[str])
     bucket = node.kv.bucket("carts", int)
     assert_type(bucket.get("ann"), int | None)
     assert_type(bucket.update("ann", lambda count: count + 1, initial=0), int)
@@ -108,5 +138,7 @@ def right_in_threads(node: blocking.Node) -> None:
 def wrong_in_threads(node: blocking.Node) -> None:
     node.call(left, "book")  # type: ignore[arg-type]
     node.call(find, 1)  # type: ignore[arg-type]
+    node.call(search, 1, exact="yes")  # type: ignore[call-overload]
+    node.with_options().call(search, 1, exakt=True)  # type: ignore[call-overload]
     node.event.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
     node.kv.bucket("carts", int).put("ann", "x")  # type: ignore[arg-type]

@@ -1,13 +1,11 @@
 """The admin operation that lets HTTP clients call RPC endpoints.
 
-Unlike `microos call`, it accepts arguments by name, collects a stream into one response, and
-continues the client's trace.
+Unlike `microos call`, it collects a stream into one response, and continues the client's trace.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -51,14 +49,7 @@ async def call(
     from microos._telemetry.span_recorder import SERVER, current_span, span
     from microos.service._stream import Stream
 
-    service, _, function = endpoint.rpartition(".")
-    schema = node.discovery.schema(service, function)
-    parameters = signature_of(schema)[0] if schema else None
-    ordered = (
-        arguments
-        if isinstance(arguments, list)
-        else _order_arguments(endpoint, arguments, parameters)
-    )
+    positional, keywords = (arguments, {}) if isinstance(arguments, list) else ([], arguments)
     started, account = caller.clock.now(), current_identity()
     # A web application that mounts the API may already have started a span for the request.
     parent = caller.headers if current_span() is None else None
@@ -69,7 +60,8 @@ async def call(
         try:
             called = node._call_json(
                 endpoint,
-                (*ordered,),
+                (*positional,),
+                keywords=keywords,
                 idempotent=False,
                 timeout=timeout_s,
                 stream_timeout=timeout_s,
@@ -80,7 +72,9 @@ async def call(
             else:
                 result, is_complete = msgspec.json.decode(await called), True
         except RejectedError as error:
-            _name_argument(error, list(parameters["properties"]) if parameters else [])
+            service, _, function = endpoint.rpartition(".")
+            schema = node.discovery.schema(service, function) or {}
+            _name_argument(error, list(signature_of(schema)[0]["properties"]))
             raise
     last = own._trace.recorder.last_child_of(own)
     responder = ""
@@ -88,32 +82,6 @@ async def call(
         responder = last._node or next((a.node for a in last._attempts if not a.error), "")
     duration = round(1000 * (caller.clock.now() - started), 3)
     return CallOutcome(result, is_complete, duration, responder, own._trace.id.hex())
-
-
-def _order_arguments(
-    endpoint: str, given: Mapping[str, Any], parameters: Mapping[str, Any] | None
-) -> list[Any]:
-    """Convert named arguments to positional ones, using the endpoint's `parameters` schema."""
-    if parameters is None:
-        if not given:
-            return []
-        raise RejectedError(
-            f"no schema found for endpoint {endpoint!r}, so its arguments can't be passed by "
-            "name; check the name with `microos services`, or pass the arguments as a list",
-            reason="unknown_endpoint",
-        )
-    schemas, names = parameters["properties"], list(parameters["properties"])
-    problems = {name: "is not a parameter" for name in given if name not in names}
-    problems |= {name: "is missing" for name in parameters["required"] if name not in given}
-    if problems:
-        text = ", ".join(f"{name!r} {problem}" for name, problem in problems.items())
-        raise RejectedError(
-            f"invalid arguments for {endpoint}: {text} (expected parameters: "
-            f"{', '.join(names) or 'none'})",
-            details=[{"path": name, "message": problem} for name, problem in problems.items()],
-        )
-    end = max((names.index(name) + 1 for name in given), default=0)
-    return [given.get(name, schemas[name].get("default")) for name in names[:end]]
 
 
 async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
@@ -134,8 +102,11 @@ async def _collect_stream(stream: Stream[bytes]) -> tuple[list[Any], bool]:
 
 
 def _name_argument(error: RejectedError, names: list[str]) -> None:
-    """Rewrite the path of an invalid argument, such as `$[0].id`, to use the parameter's name."""
-    position = re.fullmatch(r"\$\[(\d+)\](.*)", str(error.facts.get("path", "")))
+    """Add the path of an invalid argument as a detail, naming the parameter as in `order.id`."""
+    path = str(error.facts.get("path", ""))
+    position = re.fullmatch(r"\$\[(\d+)\](.*)", path)
     if position is not None and int(position[1]) < len(names):
-        path = names[int(position[1])] + position[2]
+        path = f"$.{names[int(position[1])]}{position[2]}"
+    if path.startswith("$."):
+        path = path.removeprefix("$.")
         error.facts["details"] = [{"path": path, "message": str(error.facts.get("problem", ""))}]

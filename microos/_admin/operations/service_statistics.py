@@ -294,5 +294,8 @@ def signature_of(schema: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, A
     items = {item["title"]: item for item in arguments.get("prefixItems", ())}
     definitions = {"$defs": schema["$defs"]} if schema.get("$defs") else {}
     required = list(items)[: arguments.get("minItems", 0)]
+    if keywords := schema.get("keywords"):
+        items |= keywords["properties"]
+        required += keywords["required"]
     parameters = {"type": "object", "properties": items, "required": required, **definitions}
     return parameters, {**schema.get("returns", schema.get("yields", {})), **definitions}

@@ -208,6 +208,7 @@ async def call(
     endpoint: EndpointName,
     arguments: Annotated[tuple[Json, ...], CliSyntax(metavar="ARGUMENT")] = (),
     *,
+    keywords: Annotated[Mapping[str, Json], CliSyntax("--arg")] = {},
     idempotent: bool = False,
     on: Annotated[str, CliSyntax(metavar="NODE", complete="members"), NODE_ID] | None = None,
     version: Annotated[str, CliSyntax(metavar="VERSION")] | None = None,
@@ -224,6 +225,7 @@ async def call(
     press Ctrl-C. --timeout doesn't apply to streams.
 
     Args:
+        keywords: Pass a keyword argument, whose VALUE is JSON like an ARGUMENT.
         idempotent: Declare the call idempotent, so that it is retried even if it may already have
             run.
         on: Send the call to the node with this name or ID.
@@ -234,6 +236,7 @@ async def call(
     Examples:
         microos call stock.left '"book"'
         microos call stock.left book --text --on shop-2
+        microos call orders.list --arg limit=10 --arg 'status="open"'
         microos call payments.charge '"o-1"' '"4711"' 995 --timeout 2s
         microos call orders.place '{"id": "o-1", "item": "book", "count": 1}'
     """
@@ -241,7 +244,9 @@ async def call(
     from microos.service._stream import Stream
 
     only = select(on, version, labels, fallback)
-    called = node._call_json(endpoint, arguments, idempotent=idempotent, timeout=timeout, only=only)
+    called = node._call_json(
+        endpoint, arguments, keywords=keywords, idempotent=idempotent, timeout=timeout, only=only
+    )
     if not isinstance(called, Stream):
         yield msgspec.json.decode(await called)
         return

@@ -1,0 +1,114 @@
+"""Keyed rate limits."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+import pytest
+import trio
+
+from microos._base import limits
+from microos._base.clock import SystemClock
+from microos._base.codec import encode
+from microos._security.access import Authorizer, Identity
+from microos.errors import OverloadedError, UnauthorizedError
+from microos.service._protection import RateLimit, RateLimiter, RateLimitKeysEvicted
+from microos.service._service import Service
+from tests.service.nodes import Node, Sent
+
+
+def node_with(**options: Any) -> Node:
+    shop = Service("shop")
+
+    @shop.rpc(rate=0.1, **options)
+    async def order(item: str = "book", *, user: str = "ann") -> None: ...
+
+    return Node(shop)
+
+
+def sent(*arguments: str, source: str = "web", token: str = "", **keywords: str) -> Sent:
+    return Sent("shop.order", encode({"p": arguments, "k": keywords}), source=source, token=token)
+
+
+@pytest.fixture(autouse=True)
+def tokens_name_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def admit(self: Authorizer, name: str, source: str, token: str, **_: Any) -> Identity:
+        if token == "forged":
+            raise UnauthorizedError("denied")
+        return Identity(token.partition(".")[0], frozenset())
+
+    monkeypatch.setattr(Authorizer, "admit", admit)
+
+
+@pytest.mark.parametrize(
+    ("key", "same", "other"),
+    [
+        ("item", sent(item="book", user="bob"), sent("pen")),
+        ("user", sent("pen", user="ann"), sent(user="bob")),
+        (lambda user, item: (user.lower(), item), sent(user="ANN"), sent("pen")),
+        (lambda **values: values["user"], sent("pen"), sent(user="bob")),
+        ("@service", sent("pen"), sent(source="mailer")),
+        ("@account", sent(source="mailer", token="ann.2"), sent(token="bob.1")),
+    ],
+)
+async def test_each_key_has_its_own_allowance(
+    autojump_clock: trio.abc.Clock, key: Any, same: Sent, other: Sent
+) -> None:
+    node = node_with(rate_key=key)
+
+    with pytest.raises(UnauthorizedError):
+        await node.send(sent(token="forged"))
+    await node.send(sent(token="ann.1"))
+    await node.send(other)
+    await trio.sleep(4.0)
+    with pytest.raises(OverloadedError, match=r"0\.1 calls per second for each") as caught:
+        await node.send(same)
+    await trio.sleep(6.0)
+    await node.send(same)
+
+    assert caught.value.facts["retry_after"] == pytest.approx(6.0)
+    assert node.diagnostics == []
+
+
+async def test_a_waiting_call_does_not_delay_other_keys(autojump_clock: trio.abc.Clock) -> None:
+    node, finished = node_with(rate_key="user", wait=True), []
+
+    for user in ("ann", "bob", "ann"):
+        await node.send(sent(user=user))
+        finished.append(trio.current_time())
+
+    assert finished == pytest.approx([0.0, 0.0, 10.0])
+
+
+def test_memory_is_bounded_without_freeing_a_busy_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "RATE_LIMIT_KEYS", 10)
+    events: list[object] = []
+    limit = RateLimit(0.1, 1, key="user")
+    limiter = RateLimiter("a.b", limit, lambda: 1, SystemClock(), lambda _, e: events.append(e))
+    limiter.turn(0.0, inf, "busy")
+
+    for key in range(100):
+        limiter.turn(1.0, inf, key)
+        with pytest.raises(OverloadedError):
+            limiter.turn(1.0, inf, "busy")
+    assert len(limiter._due) == 10
+    for key in range(100, 110):
+        limiter.turn(key * 20.0, inf, key)
+
+    assert len(limiter._due) == 1
+    assert events == [RateLimitKeysEvicted("a.b", 10)]
+
+
+@pytest.mark.parametrize(
+    ("key", "message"),
+    [
+        ("usr", "'usr', which is not a parameter; use one of 'item', 'user', '@account'"),
+        (lambda each: each, "'each', which is not a parameter"),
+        (lambda *values: values, "must accept arguments by keyword"),
+        (5, "must be a string or a `def` function"),
+    ],
+)
+def test_an_invalid_key_is_rejected_when_declared(key: Any, message: str) -> None:
+    with pytest.raises(TypeError, match=message):
+        node_with(rate_key=key)
