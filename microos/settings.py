@@ -69,6 +69,7 @@ __all__ = [
     "Settings",
     "ShutdownSettings",
     "SyncSettings",
+    "TaskSettings",
     "TraceSettings",
 ]
 __dir__ = dir_of_exports(globals())
@@ -109,6 +110,7 @@ _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
 _Staleness = Annotated[float, Meta(ge=0.1, le=3600.0)]
 _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
+_TaskQuota = Annotated[int, Meta(ge=limits.KIB, le=limits.TASK_QUOTA_MAX)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
 _Url = Annotated[str, URL, Meta(pattern="^(https?://.+)?$")]
@@ -373,6 +375,25 @@ class EventSettings(Section, frozen=True, kw_only=True):
     requires the `redis` extra and must be the same on all nodes, including clients. If empty,
     events are stored in the Raft log. The URL is never printed, because it may contain a password.
     """
+
+
+class TaskSettings(Section, frozen=True, kw_only=True):
+    """Background tasks and delayed events. The Raft leader's settings apply to the whole cluster.
+
+    Example:
+        >>> settings = microos.Settings.lan(task={"result_ttl": 3600.0})
+        >>> settings.task.result_ttl
+        3600.0
+    """
+
+    quota: _TaskQuota = limits.TASK_QUOTA
+    """The combined quota in bytes for tasks, their results and delayed events, up to 128 MiB. Each
+    task incurs about 400 bytes of overhead in addition to its arguments or result. Set the same
+    quota on every node that can become a voter. Lowering it never removes a waiting task.
+    """
+
+    result_ttl: _Seconds = limits.TASK_RESULT_TTL
+    """Seconds for which a finished task keeps its status and result, and its ID stays taken."""
 
 
 class AuthSettings(Section, frozen=True, kw_only=True):
@@ -800,6 +821,8 @@ class Settings(Section, frozen=True, kw_only=True):
     """Distributed locks and sessions."""
     event: EventSettings = EventSettings()
     """Durable events."""
+    task: TaskSettings = TaskSettings()
+    """Background tasks."""
     auth: AuthSettings = AuthSettings()
     """Authentication."""
     oidc: OidcSettings = OidcSettings()

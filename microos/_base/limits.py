@@ -222,7 +222,7 @@ CACHED_RESULT_MAX = 64 * KIB
 SEGMENT_BYTES = 8 * MIB
 WAL_BATCH_MAX = 4 * MIB
 SNAPSHOT_CHUNK = 64 * KIB
-SNAPSHOT_MAX = 256 * MIB
+SNAPSHOT_MAX = 384 * MIB
 """The maximum size of a Raft snapshot, which the receiver must buffer in full to validate it."""
 
 # RPC.
@@ -398,6 +398,22 @@ EVENT_AUDIT_RECORDS = 1000
 
 EVENTS_RUNNING = 64
 """The maximum number of events that one consumer handles concurrently."""
+
+
+# Background tasks.
+TASK_QUOTA = 64 * MIB
+TASK_QUOTA_MAX = 128 * MIB
+"""The default and maximum quota for tasks and delayed events, which are part of every snapshot."""
+
+TASK_RESULT_TTL = 24 * 3600.0
+TASK_VALUE_MAX = 256 * KIB
+"""The maximum size of a task's encoded arguments, and of its result."""
+
+TASK_ID_LENGTH = 256
+TASK_NAME_LENGTH = 115
+"""With its prefix, a task's name must be a valid name for a consumer group."""
+
+TASK_CONCURRENCY_MAX = 4096
 
 
 # Authentication and authorization.
@@ -698,7 +714,9 @@ assert BRIEF_MAX + USER_STATE_MAX < 1200
 assert COMMAND_MAX < FRAME_MAX
 assert DOCUMENT_MAX < COMMAND_MAX
 assert DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX < SNAPSHOT_MAX
-assert DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX + KV_DURABLE_QUOTA_MAX < SNAPSHOT_MAX
+assert (
+    DOCUMENTS_BYTES_MAX + HISTORY_BYTES_MAX + KV_DURABLE_QUOTA_MAX + TASK_QUOTA_MAX < SNAPSHOT_MAX
+)
 assert KV_DURABLE_BATCH_BYTES + KV_VALUE_MAX + 32 * KIB < COMMAND_MAX
 assert COMMAND_MAX < WAL_BATCH_MAX <= SEGMENT_BYTES // 2
 assert SNAPSHOT_CHUNK <= FRAME_SMALL

@@ -3,8 +3,8 @@
     backup    state machines at one log index ─▶ chunks ─▶ snapshot file ─▶ encryption
     restore   file ─▶ the next epoch of a running cluster
 
-A backup contains the config with its history and audit trail, accounts, policy rules and durable
-buckets, and optionally the durable events and consumer offsets. Sessions, locks and the ring belong
+A backup contains the config with its history and audit trail, accounts, policy rules, durable
+buckets and tasks, and optionally the durable events and consumer offsets. Sessions, locks and the ring belong
 to running processes, so they aren't backed up and are unaffected by a restore. A restore starts an
 epoch higher than the one recorded in the backup, so that new fencing tokens are greater than any
 issued by the original cluster.
@@ -45,6 +45,7 @@ from microos.event._log import EventLog
 from microos.kv import _durable_machine as durable_machine
 from microos.raft.composite import CompositeMachine
 from microos.raft.entry import SnapshotMark
+from microos.task._machine import TaskMachine
 
 MACHINES = (config.NUMBER, accounts.NUMBER)
 BUCKET_MACHINES = (durable_machine.KEYS_MACHINE, durable_machine.NAMES_MACHINE)
@@ -114,7 +115,7 @@ async def backup(
     numbers: tuple[int, ...] = MACHINES if events is None else (*MACHINES, *EVENT_MACHINES)
     has_log = node.log.is_local
     if has_log:
-        numbers += BUCKET_MACHINES
+        numbers += (*BUCKET_MACHINES, TaskMachine.number)
     epoch, mark, state = await node.epochs.copy_state(numbers, stale=stale, timeout=timeout)
     if not has_log and not buckets.names:
         empty = CompositeMachine(epoch, (durable_machine.DurableMachine(), buckets))

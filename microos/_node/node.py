@@ -76,6 +76,7 @@ from microos.trace._traces import Traces
 
 if TYPE_CHECKING:
     import microos.db
+    import microos.task
     from microos.auth._auth import Auth
     from microos.db._databases import Databases
     from microos.event._events import Events
@@ -84,6 +85,7 @@ if TYPE_CHECKING:
     from microos.kv._kv import Kv
     from microos.monitor._engine import HealthEngine
     from microos.sync._lock import Sync
+    from microos.task._tasks import Tasks
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -140,8 +142,18 @@ def _load_event(node: Node) -> Callable[[], Events]:
 
     kernel = node._kernel
     return lambda: Events(
-        kernel, node._messages, name=kernel.name, origin=kernel.local.service or kernel.name
+        kernel,
+        node._messages,
+        name=kernel.name,
+        origin=kernel.local.service or kernel.name,
+        tasks=lambda: node.tasks,
     )
+
+
+def _load_tasks(node: Node) -> Callable[[], Tasks]:
+    from microos.task._tasks import Tasks
+
+    return lambda: Tasks(node._kernel, node.event)
 
 
 def _load_db(node: Node) -> Callable[[], Databases]:
@@ -191,6 +203,8 @@ class Node(Handle):
     """Dynamic configuration, replicated to every node."""
     event: microos.event.Events = deferred(_load_event)
     """Durable events."""
+    tasks: microos.task.Tasks = deferred(_load_tasks)
+    """Background tasks."""
     kv: microos.kv.Kv = deferred(_load_kv)
     """The replicated key-value store."""
     db: microos.db.Databases = deferred(_load_db)
@@ -319,7 +333,7 @@ class Node(Handle):
         }
         self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
         if not settings.client:
-            _ = self.sync, self.kv, self.auth, self.event, self.db
+            _ = self.sync, self.kv, self.auth, self.event, self.tasks, self.db
         elif settings.event.backend:
             _ = self.event  # Report an unusable backend now rather than at the first event.
         if settings.ring.participate:
@@ -338,7 +352,8 @@ class Node(Handle):
             PlatformEvents(kernel, self.event, kernel.name)
         for service in self._services:
             for endpoint, durable in service._durable_subscribers:
-                self.event._consumer_groups.add(durable, host.subscriber(endpoint))
+                add = self.tasks._add_worker if endpoint.is_task else self.event._add_consumer
+                add(durable, host.subscriber(endpoint))
 
     def _serve_builtin(self, service: Service) -> None:
         """Start serving a built-in service on the running node."""
@@ -810,7 +825,7 @@ class Node(Handle):
     async def backup(
         self, *, events: bool = False, stale: bool = False, timeout: float = 10.0
     ) -> bytes:
-        """Return a backup of the config and its history, accounts, policy and durable buckets.
+        """Return a backup of the config history, accounts, policy, durable buckets and tasks.
 
         The backup is a consistent snapshot at a single position in the Raft log, ready to be
         written to a file. If the cluster has a secret, the backup is encrypted. Cancelling a backup

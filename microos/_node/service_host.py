@@ -116,7 +116,7 @@ class ServiceHost:
             takes_topic=second == [str],
             takes_event=second in ([Event], [Event[Any]]),
             timeout=endpoint.timeout or math.inf,
-            value_type=endpoint.parameters[0].kind,
+            value_type=endpoint.parameters[0].kind if endpoint.parameters else Any,
         )
 
     def _traced(self, name: str, handler: Handler) -> Handler:

@@ -14,6 +14,7 @@ Everything that a rule can allow or deny is named by a *resource*:
 | `kv.read/carts`, `kv.write/carts` | a bucket in the KV store |
 | `event.read/order.placed`, `event.write/order.placed` | a topic's messages and durable events |
 | `lock.read/billing`, `lock.write/billing` | a lock or an election |
+| `task.read/mail.send`, `task.write/mail.send` | a background task |
 | `db.read/shop.orders`, `db.write/shop.orders` | a database table |
 
 A request is evaluated in this order:
@@ -49,7 +50,7 @@ EnforcementMode = Literal["off", "permissive", "enforce"]
 
 OPERATIONS = tuple(
     f"{package}.{operation}"
-    for package in ("config", "db", "event", "kv", "lock")
+    for package in ("config", "db", "event", "kv", "lock", "task")
     for operation in ("read", "write")
 )
 """The data operations that rules can cover."""
@@ -585,6 +586,8 @@ class Authorizer:
         """
         self.may_announce: Callable[[NodeId, str], bool] = lambda node_id, service: False
         """Returns whether a node's join token allows it to run a service."""
+        self.own_tasks: set[str] = set()
+        """The names of the tasks that this process runs, whose events it may always read."""
 
     def replace(self, rules: Iterable[Rule], mode: EnforcementMode) -> None:
         """Switch to a new set of rules and a new mode."""

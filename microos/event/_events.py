@@ -9,8 +9,9 @@ An event is stored first (`event/_log.py`), and then delivered at most once to t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
@@ -49,9 +50,11 @@ from microos.event._record import (
 )
 from microos.event._remote import RemoteLog
 from microos.event._store import READ_WAIT, EventPage, EventStore, in_batches
-from microos.event._subscriber import ConsumerGroups
+from microos.event._subscriber import ConsumerGroups, GroupConsumer
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
+    TASK_PREFIX,
+    DurableSubscription,
     check_patterns,
     check_publishable,
     check_topic,
@@ -59,7 +62,7 @@ from microos.event._topic import (
     require_read,
     require_write,
 )
-from microos.event._transient import MessageBus, MessageFailed
+from microos.event._transient import MessageBus, MessageFailed, MessageSubscriber
 
 if TYPE_CHECKING:
     from microos.event._failures import EventFailures
@@ -96,8 +99,18 @@ class Events(Handle):
         [('order.placed', 995)]
     """
 
-    def __init__(self, kernel: Kernel, messages: MessageBus, *, name: str, origin: str) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        messages: MessageBus,
+        *,
+        name: str,
+        origin: str,
+        tasks: Callable[[], Any],
+    ) -> None:
         """`origin` labels published events with the service name, or else the node name."""
+        self._tasks = tasks
+        """Returns `node.tasks`, which stores delayed events and belongs to a higher layer."""
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
@@ -129,6 +142,9 @@ class Events(Handle):
         if not kernel.settings.client:
             _ = self._failures  # A member serves these operations to untrusted clients.
             kernel.telemetry.add_cluster_metrics("consumer_lag", self._collect_lag)
+
+    def _add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
+        self._consumer_groups.add(GroupConsumer(self._consumer_groups, declared, subscriber))
 
     @cached_property
     def _failures(self) -> EventFailures:
@@ -163,12 +179,18 @@ class Events(Handle):
         require_write(self._access, topic)
 
     async def _append(
-        self, topic: str, records: Sequence[EventRecord], timeout: float
+        self,
+        topic: str,
+        records: Sequence[EventRecord],
+        timeout: float,
+        *,
+        keeps_spans: bool = False,
     ) -> list[int]:
         """Append records in order, and return their positions.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
+            keeps_spans: Whether the records continue their own traces rather than the current one.
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
@@ -183,10 +205,10 @@ class Events(Handle):
             # queries for recent events.
             now = int(self._clock.wall() * 1e6)
             # They keep their span, whose trace contains the failed attempts.
-            keeps_span = topic.endswith(DEAD_LETTER_SUFFIX)
+            keeps_spans |= topic.endswith(DEAD_LETTER_SUFFIX)
             records = [
                 msgspec.structs.replace(
-                    record, time=now, span=(keeps_span and record.span) or packed
+                    record, time=now, span=(keeps_spans and record.span) or packed
                 )
                 for record in records
             ]
@@ -205,8 +227,10 @@ class Events(Handle):
                 for i, position in enumerate(published.positions):
                     record = records[len(positions)]
                     positions.append(position)
-                    if i not in repeated and not original_id(record):
-                        self._messages.forward_event(record.topic, _message_payload(record), packed)
+                    is_task = record.topic.startswith(TASK_PREFIX)
+                    if i not in repeated and not (is_task or original_id(record)):
+                        payload = _message_payload(record)
+                        self._messages.forward_event(record.topic, payload, record.span)
             ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
             span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
         return positions
@@ -752,6 +776,8 @@ class Topic(Handle, Generic[T]):
         id: str = "",
         metadata: Mapping[str, str] | None = None,
         content_type: str = "",
+        delay: float | timedelta | None = None,
+        at: float | datetime | None = None,
         timeout: float = TIMEOUT,
     ) -> str:
         """Publish an event, and wait until a majority of the voters has stored it.
@@ -766,6 +792,9 @@ class Topic(Handle, Generic[T]):
             metadata: Up to 28 headers, as a mapping from strings to strings.
             content_type: The media type of `value`, if you have already encoded it as `bytes` or
                 `str`.
+            delay: How long to hold the event back, in seconds or as a `timedelta`. A delayed event
+                is stored durably, counts against `task.quota`, and enters the log once it is due.
+            at: When to publish the event, as Unix time or an aware `datetime`, instead of `delay`.
             timeout: Seconds to wait for the event to be stored. Defaults to 5.
 
         Returns:
@@ -795,6 +824,8 @@ class Topic(Handle, Generic[T]):
             ids=[id],
             metadata=[metadata or {}],
             content_type=content_type,
+            delay=delay,
+            at=at,
             timeout=timeout,
         )
         return found
@@ -808,6 +839,8 @@ class Topic(Handle, Generic[T]):
         ids: Sequence[str] = (),
         metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = None,
         content_type: str = "",
+        delay: float | timedelta | None = None,
+        at: float | datetime | None = None,
         timeout: float = TIMEOUT,
     ) -> list[str]:
         """Publish several events in order. This is much faster than calling `publish` for each.
@@ -822,6 +855,8 @@ class Topic(Handle, Generic[T]):
             metadata: Either one mapping of strings for all events, or a sequence with one per
                 value.
             content_type: The media type of all values, if you have already encoded them.
+            delay: How long to hold the events back, as for `publish`.
+            at: When to publish the events, as for `publish`.
             timeout: Seconds to wait for each batch to be stored. Defaults to 5.
 
         Returns:
@@ -854,10 +889,16 @@ class Topic(Handle, Generic[T]):
             )
             for i, value in enumerate(values)
         ]
-        return await in_node(self._store(records, timeout))
+        due = 0.0 if delay is None and at is None else self._events._tasks()._due_time(delay, at)
+        return await in_node(self._store(records, timeout, due))
 
-    async def _store(self, records: Sequence[EventRecord], timeout: float) -> list[str]:
+    async def _store(
+        self, records: Sequence[EventRecord], timeout: float, due: float = 0.0
+    ) -> list[str]:
         self._events._require_write(self.name)
+        if due and records:
+            ids: list[str] = await self._events._tasks()._delay_events(records, due, timeout)
+            return ids
         positions = await self._events._append(self.name, records, timeout)
         return list(map(effective_id, records, positions))
 

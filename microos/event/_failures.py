@@ -62,6 +62,8 @@ from microos.event._record import (
 from microos.event._store import READ_WAIT, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
+    PLATFORM_PREFIX,
+    TASK_PREFIX,
     check_topic,
     may_see,
     rejecting_invalid_topics,
@@ -73,7 +75,13 @@ STUCK_ATTEMPTS = 4
 STUCK_DURATION = 5.0
 """An event is stuck after `STUCK_ATTEMPTS` failures, or two that are this many seconds apart."""
 
-_EVERYTHING = EventFilter(("**", "**.dlq", "microos.**", "microos.**.dlq"))
+_EVERYTHING = EventFilter(
+    tuple(
+        f"{prefix}**{suffix}"
+        for prefix in ("", PLATFORM_PREFIX, TASK_PREFIX)
+        for suffix in ("", DEAD_LETTER_SUFFIX)
+    )
+)
 
 _Timeout = Annotated[float, msgspec.Meta(ge=0, le=READ_WAIT)]
 
@@ -242,11 +250,16 @@ class EventFailures:
         """Return a position below which all dead letters have expired."""
         if not any(each.count(self._first) for each in self._machine.failures.values()):
             return self._first
+        self._first = await self.oldest_position() or self._first
+        return self._first
+
+    async def oldest_position(self) -> int | None:
+        """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
         with on_behalf_of(None):
             page = await self._store.search(_EVERYTHING, limit=1)
-        if page.events and not page.missing:
-            self._first = page.events[0].position
-        return self._first
+        if page.missing:
+            return 0
+        return page.events[0].position if page.events else None
 
     def summarize(self, first: int) -> list[GroupInfo]:
         """Return every group, with a lag of 0, given the result of `first_position`."""

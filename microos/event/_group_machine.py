@@ -44,7 +44,12 @@ from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._chunk import ALL_PARTITIONS, EventChunk, EventFilter
 from microos.event._record import PARTITIONS
-from microos.event._topic import check_patterns, rejecting_invalid_topics, require_read
+from microos.event._topic import (
+    check_patterns,
+    rejecting_invalid_topics,
+    require_joinable,
+    require_read,
+)
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 
@@ -724,6 +729,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 with rejecting_invalid_topics():
                     check_patterns(command.patterns)
                 require_read(access, command.patterns)
+                require_joinable(access, command.group, command.patterns, command.service)
                 access.require_own_name(resource, command.node)
                 if command.client_id != current_client() or not access.runs(command.service):
                     access.reject(resource, "the consumer is attributed to another node or service")

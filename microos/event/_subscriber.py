@@ -30,6 +30,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import inf
+from typing import Any
 
 import msgspec
 import trio
@@ -250,14 +251,14 @@ class ConsumerGroups:
                 )
                 self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
 
-    def add(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
-        """Register a durable handler, which joins its group when the node starts.
+    def add(self, consumer: GroupConsumer) -> None:
+        """Register a new consumer, which joins its group when the node starts.
 
         Raises:
             ValueError: If another handler in the same group has different topics.
         """
-        for consumer in self.consumers:
-            other = consumer.declared
+        declared = consumer.declared
+        for other in (each.declared for each in self.consumers):
             if other.group == declared.group and set(other.patterns) != set(declared.patterns):
                 # Each event is delivered to only one handler in the group, so it would be lost if
                 # that handler weren't subscribed to the event's topic.
@@ -266,7 +267,6 @@ class ConsumerGroups:
                     f"{declared.group!r} but subscribe to different topics; use separate groups "
                     "or declare a single handler for all of the topics"
                 )
-        consumer = GroupConsumer(self, declared, subscriber)
         if not self.consumers:
             self.kernel.tasks.on_start(self._watch)
         self.consumers.append(consumer)
@@ -277,6 +277,8 @@ class ConsumerGroups:
 
 class GroupConsumer:
     """Drives a `ConsumerCore` for one durable handler on this node."""
+
+    _declared_with = "Service.on"
 
     def __init__(
         self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
@@ -387,7 +389,10 @@ class GroupConsumer:
             raise UnavailableError("this node cannot read new events")
         self._has_stalled, self._queued = False, set()
         core = self.core = ConsumerCore(
-            attempts=declared.attempts, ordered=declared.ordered, may_isolate=self._may_isolate
+            attempts=declared.attempts,
+            ordered=declared.ordered,
+            parallel=declared.concurrency,
+            may_isolate=self._may_isolate,
         )
         with trio.CancelScope() as scope:
             unregister = session.on_lost(scope.cancel)
@@ -620,7 +625,7 @@ class GroupConsumer:
             reason = wanted.error or "an operator skipped the event"
             item = DeadLetter(item.stored, item.attempt - 1, reason)
         if isinstance(item, DeadLetter):
-            if await self._store_dead_letter(item):
+            if await self._store_dead_letter(item, session):
                 core.handled(item.stored)
             else:
                 core.failed(item.stored, item.reason, self._clock.now(), permanent=True)
@@ -640,14 +645,16 @@ class GroupConsumer:
                 core.not_started(item.stored, self._clock.now())
                 self._changed.set()
             else:
-                is_wrong_type = isinstance(error, RejectedError) and (
-                    error.facts.get("endpoint") == self.declared.name
-                )
                 now = self._clock.now()
-                core.failed(item.stored, str(error), now, permanent=is_wrong_type)
+                core.failed(item.stored, str(error), now, permanent=self._is_permanent(error))
                 self._record_failure(item.stored, str(error))
                 self._changed.set()  # The redelivery deadline may have changed.
         self._dispatch(core, session, nursery)
+
+    def _is_permanent(self, error: MicroosError) -> bool:
+        """Return whether retrying is pointless, because the value has the wrong type."""
+        is_own = error.facts.get("endpoint") == self.declared.name
+        return is_own and isinstance(error, RejectedError)
 
     async def _attempt(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         """Run `_handle` and, if it fails, wait until the handler has fully exited."""
@@ -656,7 +663,7 @@ class GroupConsumer:
         try:
             error: MicroosError | None = None
             with activity, trio.CancelScope() as self._attempts[position]:
-                error = await self._handle(delivery)
+                error = await self._handle(delivery, session)
             if self._attempts[position].cancelled_caught:
                 error = UnavailableError("the node stopped before the handler started")
             if error is not None:
@@ -674,7 +681,7 @@ class GroupConsumer:
             self._leases.drop(activity)
             del self._attempts[position]
 
-    async def _handle(self, delivery: EventDelivery) -> MicroosError | None:
+    async def _handle(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         """Run the handler, and return its error, or None if it succeeded."""
         stored, name, subscriber = delivery.stored, self.declared.name, self._subscriber
         record = decode_record(stored.record)
@@ -686,7 +693,7 @@ class GroupConsumer:
             return None
         deadline = self._clock.now() + subscriber.timeout
         try:
-            arguments, flags = _arguments(record, stored, delivery.attempt, subscriber, name)
+            arguments, flags = self._arguments(record, delivery)
             incoming = IncomingCall(
                 name,
                 arguments,
@@ -698,16 +705,11 @@ class GroupConsumer:
                 record.span,
                 is_own=True,
                 on_start=partial(self._queued.remove, stored.position),
-                span_fields={
-                    EVENT_ID: effective_id(record, stored.position),
-                    "topic": record.topic,
-                    "group": self.declared.group,
-                    "attempt": delivery.attempt,
-                },
+                span_fields=self._span_fields(record, delivery),
             )
             self._queued.add(stored.position)
             with self._clock.timeout_at(deadline):
-                await subscriber.handler(incoming)
+                await self._call(incoming, stored.position)
                 return None
             if stored.position in self._queued:
                 raise UnavailableError(
@@ -715,7 +717,8 @@ class GroupConsumer:
                     "check for a blocked event loop or increase rpc.threads"
                 )
             raise UnavailableError(
-                f"{name} timed out and was cancelled; increase the timeout passed to `Service.on`"
+                f"{name} timed out and was cancelled; increase the timeout passed to "
+                f"`{self._declared_with}`"
             )
         except MicroosError as error:
             # Log the event ID here, because the separately logged traceback doesn't include it.
@@ -723,7 +726,22 @@ class GroupConsumer:
             self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
             return error
 
-    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
+    def _arguments(self, record: EventRecord, delivery: EventDelivery) -> tuple[bytes, int]:
+        name = self.declared.name
+        return _handler_arguments(record, delivery.stored, delivery.attempt, self._subscriber, name)
+
+    def _span_fields(self, record: EventRecord, delivery: EventDelivery) -> dict[str, Any]:
+        return {
+            EVENT_ID: effective_id(record, delivery.stored.position),
+            "topic": record.topic,
+            "group": self.declared.group,
+            "attempt": delivery.attempt,
+        }
+
+    def _call(self, incoming: IncomingCall, position: int) -> Awaitable[object]:
+        return self._subscriber.handler(incoming)
+
+    async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
         """Publish a dead letter, or return False if the partition's next owner must do so."""
         record = decode_record(letter.stored.record)
         id = effective_id(record, letter.stored.position)
@@ -777,7 +795,7 @@ def _shorten(error: str) -> str:
     return error.encode(errors="replace")[: limits.EVENT_STRING_LENGTH].decode(errors="ignore")
 
 
-def _arguments(
+def _handler_arguments(
     record: EventRecord,
     stored: StoredEvent,
     attempt: int,

@@ -213,6 +213,7 @@ class Endpoint(TypedContract):
 
     is_subscriber = False
     """Whether the handler receives messages or events instead of calls."""
+    is_task = False
 
     def __init__(
         self,

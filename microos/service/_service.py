@@ -30,11 +30,20 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.exceptions import mark_as_request_error
 from microos._base.types import Address
 from microos._security.access import check_scope_name
 from microos.discovery._record import ServiceRecord, Subscription, is_internal
+from microos.errors import LimitError
 from microos.event._record import Event
-from microos.event._topic import ATTEMPTS, DurableSubscription, StartPosition, check_patterns
+from microos.event._topic import (
+    ATTEMPTS,
+    TASK_PREFIX,
+    DurableSubscription,
+    StartPosition,
+    check_patterns,
+    check_task_name,
+)
 from microos.monitor._checks import HealthCheck
 from microos.service._endpoint import Endpoint
 from microos.service._protection import RateLimit
@@ -47,6 +56,9 @@ H = TypeVar("H", bound=Callable[..., Any])
 
 MESSAGE_TIMEOUT = 60.0
 """The default timeout for message handlers, in seconds."""
+
+TASK_TIMEOUT = 600.0
+"""The default timeout for each attempt of a task, in seconds."""
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
@@ -82,6 +94,22 @@ class _SubscriberEndpoint(Endpoint):
 
     def result(self, value: Any, *, is_json: bool = False) -> bytes:
         return b""
+
+
+class _TaskEndpoint(Endpoint):
+    """The endpoint for a background task, which only that task's events can reach."""
+
+    is_subscriber = is_task = True
+
+    def result(self, value: Any, *, is_json: bool = False) -> bytes:
+        data = super().result(value, is_json=is_json)
+        if len(data) > limits.TASK_VALUE_MAX:
+            message = (
+                f"{self.name} ran, but its result ({len(data)} bytes) exceeds the limit of "
+                f"{limits.TASK_VALUE_MAX} bytes; store the data and return its key instead"
+            )
+            raise mark_as_request_error(LimitError(message))
+        return data
 
 
 class Service:
@@ -394,12 +422,7 @@ class Service:
             )
         check_patterns(patterns)
         require_str("group", group)
-        require_count("attempts", attempts)
-        if not 1 <= attempts <= limits.EVENT_ATTEMPTS_MAX:
-            raise ValueError(
-                f"{self.name}: attempts must be between 1 and {limits.EVENT_ATTEMPTS_MAX}, got "
-                f"{attempts}"
-            )
+        self._require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", attempts)
         if start not in (None, "earliest", "latest"):
             raise ValueError(f'{self.name}: start must be "earliest" or "latest", got {start!r}')
         if not durable and (attempts != ATTEMPTS or not ordered or start):
@@ -445,6 +468,81 @@ class Service:
             return handler
 
         return declare
+
+    @overload
+    def task(self, function: H, /) -> H: ...
+    @overload
+    def task(
+        self,
+        function: None = None,
+        /,
+        *,
+        attempts: int = ...,
+        timeout: float = ...,
+        concurrency: int = ...,
+    ) -> Callable[[H], H]: ...
+    def task(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        attempts: int = ATTEMPTS,
+        timeout: float = TASK_TIMEOUT,
+        concurrency: int = limits.EVENTS_RUNNING,
+    ) -> Any:
+        """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
+
+        The task is named `service.function`, and `node.tasks.enqueue` has one instance of the
+        service run it. It runs at least once, even across crashes, so make it idempotent.
+
+        Args:
+            function: A function with annotated parameters and an annotated result. `def` functions
+                run in a worker thread. Raise `RejectedError` to fail without further attempts.
+            attempts: How many times to try the task before it fails and becomes a dead letter.
+                Retries back off exponentially from 1 to 60 seconds. Defaults to 20.
+            timeout: Seconds after which an attempt is cancelled, or `math.inf`. Defaults to 600.
+            concurrency: The maximum number of these tasks that each instance runs concurrently.
+                Defaults to 64.
+
+        Returns:
+            The function itself, so you can still call it directly; or a decorator, if `function` is
+            omitted.
+
+        Raises:
+            TypeError: If the function isn't a valid handler, or uses streams.
+            ValueError: If an option is out of range, or the function is already declared.
+
+        Example:
+            >>> mailer = microos.Service("mailer")
+            >>> @mailer.task(attempts=5, timeout=30.0, concurrency=10)
+            ... async def send_mail(address: str) -> str:
+            ...     return f"sent to {address}"
+            >>> handle = await node.tasks.enqueue(send_mail, "ann@example.com")
+            >>> await handle.result()
+            'sent to ann@example.com'
+        """
+        self._require_between_one_and(limits.EVENT_ATTEMPTS_MAX, "attempts", attempts)
+        self._require_between_one_and(limits.TASK_CONCURRENCY_MAX, "concurrency", concurrency)
+        require_seconds("timeout", timeout)
+
+        def declare(function: Callable[..., Any]) -> Callable[..., Any]:
+            endpoint = _TaskEndpoint(self.name, function, internal=True, timeout=timeout)
+            check_task_name(endpoint.name)
+            if endpoint.yields or endpoint.stream_index is not None:
+                raise TypeError(f"{endpoint.name}: a task cannot take or return a stream")
+            self._declare(endpoint)
+            topic = TASK_PREFIX + endpoint.name
+            self._durable[endpoint.function] = DurableSubscription(
+                endpoint.name, (topic,), topic, attempts, False, "earliest", concurrency
+            )
+            return function
+
+        return declare if function is None else declare(function)
+
+    def _require_between_one_and(self, maximum: int, option: str, value: int) -> None:
+        require_count(option, value)
+        if not 1 <= value <= maximum:
+            raise ValueError(f"{self.name}: {option} must be between 1 and {maximum}, got {value}")
 
     @property
     def _subscribers(self) -> tuple[tuple[Endpoint, Subscription], ...]:

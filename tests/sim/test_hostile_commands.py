@@ -33,6 +33,7 @@ from microos.ring.placement import digest
 from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._machine import LockMachine
+from microos.task import _machine as tasks
 from tests.sim.fuzzer import MessageFuzzer
 
 COMMANDS: dict[int, Any] = {
@@ -48,6 +49,7 @@ COMMANDS: dict[int, Any] = {
     9: durable.DeclareDurableBucket,
     10: losses.Command,
     12: inventory.Command,
+    13: tasks.Command,
 }
 """The command type of each state machine, by machine number."""
 
@@ -67,6 +69,7 @@ def new_machines() -> CompositeMachine:
             durable.DurableNames(),
             losses.DataLossMachine(),
             inventory.InventoryMachine(),
+            tasks.TaskMachine(),
         ),
     )
 

@@ -39,6 +39,7 @@ GROUPS["policy"] = """Manage the authorization policy.
         config.read/orders      a config document; also config.write
         event.read/order.*      messages and events; also event.write
         lock.read/ledger        a lock or an election; also lock.write
+        task.write/mail.send    enqueuing and cancelling a task; also task.read
         db.read/shop.orders     a database table; also db.write
 
     The matching rule with the highest priority applies, and deny rules take precedence over allow

@@ -31,6 +31,7 @@ from microos.monitor._inventory import InventoryMachine
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import CommandOutcome
 from microos.sync._machine import LockMachine
+from microos.task._machine import TaskMachine
 from microos.testing._sim.process import SimulatedProcess
 from tests.cluster.load import disturb
 from tests.sim.scenario import Cluster, run_cluster
@@ -61,6 +62,7 @@ async def recover_files(cluster: Cluster, *, confirmed: bool) -> RecoveryReport:
         *(LockMachine(), ConfigMachine(), EventMachine()),
         *(GroupMachine(), OwnershipMachine(), AuthMachine()),
         *(DurableMachine(), DurableNames(), DataLossMachine(), InventoryMachine()),
+        TaskMachine(),
     )
     try:
         files = await NodeFiles.load(runtime, cluster.settings.cluster)

@@ -35,6 +35,7 @@ from microos.settings import GossipSettings
 from microos.sync._machine import NUMBER as SYNC
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LockGranted, LockLost
+from microos.task._machine import TaskMachine
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import Simulation
 from tests.sim.checkers.auth import AuthChecker
@@ -83,6 +84,7 @@ class NodesChecker(LogChecker):
             DurableNames(),
             DataLossMachine(),
             InventoryMachine(),
+            TaskMachine(),
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)

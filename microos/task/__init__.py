@@ -1,0 +1,13 @@
+"""Background tasks: durable, optionally delayed, and run at least once."""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.task._record import TaskState, TaskStatus
+    from microos.task._tasks import TaskHandle, Tasks
+
+__all__ = ["TaskHandle", "TaskState", "TaskStatus", "Tasks"]
+
+export_lazily(globals())

@@ -1,0 +1,428 @@
+"""The public API for background tasks: `node.tasks`.
+
+    handle = await node.tasks.enqueue(send_mail, order, delay=3600)
+
+A task is stored first (`_machine.py`). The leader publishes it as an event once it is due
+(`_scheduler.py`), and one instance of its service runs it (`_worker.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import datetime, timedelta
+from math import inf
+from typing import Any, Generic, TypeVar, TypeVarTuple, overload
+
+import msgspec
+
+from microos._base import limits
+from microos._base.arguments import require_seconds, require_str
+from microos._base.codec import encode
+from microos._base.handle import Handle, any_thread, in_caller, in_node
+from microos._cluster.kernel import Kernel
+from microos._values import UNTYPED
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UncertainError,
+)
+from microos.event._events import Events
+from microos.event._record import EventRecord
+from microos.event._store import in_batches
+from microos.event._topic import DurableSubscription, check_task_name
+from microos.event._transient import MessageSubscriber
+from microos.router._error_classes import restore
+from microos.service._endpoint import Endpoint, TypedContract
+from microos.service._remote import DECLARATION
+from microos.task._machine import CancelTask, DelayEvent, EnqueueTask, RetryTask
+from microos.task._record import FINISHED, TIME_MAX, TaskStatus, decode_error
+from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore
+from microos.task._worker import TaskWorker
+
+R = TypeVar("R")
+Arguments = TypeVarTuple("Arguments")
+
+TIMEOUT = 5.0
+"""The default timeout for reads and writes, in seconds."""
+
+RESPONSE_GRACE = 1.0
+"""Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
+
+ID_BYTES = 12
+
+
+class Tasks(Handle):
+    """The cluster's background tasks, available as `node.tasks`.
+
+    Declare a task with `Service.task`, and `enqueue` it from any node. Don't instantiate this class
+    yourself.
+
+    Example:
+        >>> reports = microos.Service("reports")
+        >>> @reports.task
+        ... async def total(prices: list[int]) -> int:
+        ...     return sum(prices)
+        >>> handle = await node.tasks.enqueue(total, [500, 495])
+        >>> await handle.result()
+        995
+    """
+
+    def __init__(self, kernel: Kernel, events: Events) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._groups = events._consumer_groups
+        self._store = TaskStore(kernel, self._groups.machine)
+        if not kernel.settings.client:
+            from microos.task._scheduler import TaskScheduler  # Clients never lead.
+
+            TaskScheduler(self._store, events)
+
+    def _add_worker(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
+        self._groups.add(TaskWorker(self._store, self._groups, declared, subscriber))
+
+    @overload
+    async def enqueue(
+        self,
+        task: Callable[[*Arguments], Coroutine[Any, Any, R]],
+        *arguments: *Arguments,
+        id: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
+        timeout: float = ...,
+    ) -> TaskHandle[R]: ...
+    @overload
+    async def enqueue(
+        self,
+        task: Callable[[*Arguments], R],
+        *arguments: *Arguments,
+        id: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
+        timeout: float = ...,
+    ) -> TaskHandle[R]: ...
+    @in_caller
+    async def enqueue(
+        self,
+        task: Callable[[*Arguments], Any],
+        *arguments: *Arguments,
+        id: str = "",
+        delay: float | timedelta | None = None,
+        at: float | datetime | None = None,
+        timeout: float = TIMEOUT,
+    ) -> TaskHandle[Any]:
+        """Store a task durably, so that an instance of its service runs it at least once.
+
+        No worker needs to be running yet. Concurrent calls share one write to the Raft log. If you
+        cancel the call, the task may still be enqueued.
+
+        Args:
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: The function's arguments, at most 256 KiB when encoded.
+            id: An idempotency key of up to 256 characters, unique across all tasks. If a task with
+                this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle
+                and nothing is enqueued. By default a unique ID is generated.
+            delay: How long to wait before running the task, in seconds or as a `timedelta`. By
+                default it runs as soon as possible.
+            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
+            timeout: Seconds to wait for the task to be stored. Defaults to 5.
+
+        Returns:
+            A handle for the task's status and result.
+
+        Raises:
+            NoQuorumError: If there is no leader, so the task wasn't stored.
+            UncertainError: If the task may or may not have been stored. It is safe to retry with
+                the ID in `error.facts["id"]`.
+            ConflictError: If `id` belongs to a task with a different function.
+            LimitError: If the arguments are too large, or `task.quota` is exhausted.
+            UnauthorizedError: If the access policy denies `task.write/NAME`.
+            TypeError: If `task` is not a task, or the arguments don't match its signature.
+            ValueError: If `id`, `delay` or `at` is invalid.
+        """
+        contract = _contract_of(task)
+        if id != "":
+            _check_id(id)
+        require_seconds("timeout", timeout)
+        due = self._due_time(delay, at)
+        body = contract.encode(arguments)
+        if len(body) > limits.TASK_VALUE_MAX:
+            raise LimitError(
+                f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
+                f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
+            )
+        id = await in_node(self._enqueue(contract.name, body, id, due, timeout))
+        return TaskHandle(self._store, id, contract)
+
+    async def _enqueue(
+        self, name: str, body: bytes, own_id: str, due: float, timeout: float
+    ) -> str:
+        self._kernel.access.require("task.write", name)
+        id = own_id or self._new_id()
+        with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
+            context = span._encode_event_context()
+            operation = EnqueueTask(id, name, body, self._clock.wall(), due, bool(own_id), context)
+            try:
+                (verdict,) = await self._store.submit([operation], timeout)
+            except UncertainError as error:
+                raise UncertainError(
+                    f"task {name} was sent but not acknowledged within {timeout:g} s, so it may or "
+                    f"may not have been enqueued; it is safe to retry with id={id!r}",
+                    id=id,
+                ) from error
+            if verdict == "full":
+                raise _quota_error(f"cannot enqueue {name}")
+            if verdict == "conflict":
+                raise ConflictError(
+                    f"cannot enqueue {name}: the ID {id!r} belongs to a task with a different "
+                    "function; IDs are shared by all tasks, so add a prefix",
+                    reason="exists",
+                )
+        return id
+
+    @overload
+    def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
+    @overload
+    def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
+    @overload
+    def get(self, id: str, task: None = None) -> TaskHandle[Any]: ...
+    @any_thread
+    def get(self, id: str, task: Callable[..., Any] | None = None) -> TaskHandle[Any]:
+        """Return the handle of a task that any node has enqueued, without performing I/O.
+
+        Args:
+            id: The `TaskHandle.id` of the task.
+            task: The task's function or stub, whose return type the result is decoded as. By
+                default the result is untyped, so a model arrives as a dict.
+
+        Raises:
+            TypeError, ValueError: If `id` is invalid, or `task` is not a task.
+        """
+        _check_id(id)
+        return TaskHandle(self._store, id, None if task is None else _contract_of(task))
+
+    # Delayed events.
+
+    async def _delay_events(
+        self, records: Sequence[EventRecord], due: float, timeout: float
+    ) -> list[str]:
+        """Store events for the leader to publish at a Unix time, and return their IDs."""
+        topic, ids, operations = records[0].topic, [], []
+        with self._kernel.telemetry.recorder.span("publish", topic) as span:
+            for record in records:
+                ids.append(record.id or self._new_id())
+                event = msgspec.structs.replace(
+                    record, id=ids[-1], span=span._encode_event_context()
+                )
+                operations.append(DelayEvent(encode(event), due, bool(record.id)))
+            stored = 0
+            for part in in_batches(operations, lambda each: (each.record,)):
+                try:
+                    verdicts = await self._store.submit(part, timeout)
+                    if "full" in verdicts:
+                        stored += verdicts.index("full")
+                        raise _quota_error(f"cannot delay an event on {topic!r}")
+                except MicroosError as error:
+                    if not stored:
+                        raise
+                    raise UncertainError(
+                        f"only the first {stored} of {len(records)} delayed events on {topic!r} "
+                        f"were acknowledged: {error}; republish the remaining events",
+                        stored=stored,
+                    ) from error
+                stored += len(part)
+        return ids
+
+    def _new_id(self) -> str:
+        return self._kernel.runtime.entropy(ID_BYTES).hex()
+
+    def _due_time(self, delay: float | timedelta | None, at: float | datetime | None) -> float:
+        """Return the Unix time at which something is due, or 0 if it is due immediately."""
+        if delay is not None and at is not None:
+            raise TypeError("pass either `delay` or `at`, not both")
+        if isinstance(at, datetime):
+            if at.utcoffset() is None:
+                raise ValueError(
+                    f"`at` must have a time zone, got {at!r}; use datetime.now(UTC) or astimezone()"
+                )
+            at = at.timestamp()
+        if isinstance(delay, timedelta):
+            delay = delay.total_seconds()
+        if at is not None:
+            require_seconds("at", at)
+        elif delay is not None:
+            require_seconds("delay", delay)
+            at = 0.0 if delay <= 0 else self._clock.wall() + delay
+        if at is not None and not at < TIME_MAX:
+            raise ValueError(f"`delay` and `at` must be finite and in seconds, got {delay or at}")
+        return max(0.0, float(at or 0.0))
+
+
+class TaskHandle(Handle, Generic[R]):
+    """A reference to an enqueued task, as returned by `Tasks.enqueue` and `Tasks.get`.
+
+    A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status` or
+    `result` has no side effects, whereas a cancelled `cancel` or `retry` may still take effect.
+
+    Example:
+        >>> mailer = microos.Service("mailer")
+        >>> @mailer.task
+        ... async def remind(order_id: str) -> None: ...
+        >>> handle = await node.tasks.enqueue(remind, "o-1", id="remind-o-1", delay=3600)
+        >>> await node.tasks.get("remind-o-1").cancel()
+        True
+        >>> (await handle.status()).state
+        'cancelled'
+    """
+
+    def __init__(self, store: TaskStore, id: str, contract: TypedContract | None) -> None:
+        self.id = id
+        """The ID of the task, which `Tasks.get` accepts on any node."""
+        self._store = store
+        self._clock = store.kernel.runtime.clock
+        self._contract = contract
+
+    def __repr__(self) -> str:
+        return f"<TaskHandle {self.id}>"
+
+    async def status(self, *, timeout: float = TIMEOUT) -> TaskStatus:
+        """Return the task's current state.
+
+        Args:
+            timeout: Seconds to wait for a response. Defaults to 5.
+
+        Raises:
+            RejectedError: With reason `unknown_task`, if there is no such task or it has expired.
+            UnauthorizedError: If the access policy denies `task.read/NAME`.
+            NoQuorumError: If no member responds in time.
+        """
+        require_seconds("timeout", timeout)
+        return (await self._find(None, self._clock.now() + timeout)).status
+
+    @in_caller
+    async def result(self, *, timeout: float = inf) -> R:
+        """Wait for the task to finish, and return its result or raise its error.
+
+        Args:
+            timeout: Seconds to wait. By default there is no limit.
+
+        Raises:
+            UncertainError: If the task hasn't finished in time. It isn't cancelled.
+            RemoteError: If the function raised an exception on its last attempt.
+            RejectedError: If the function raised one, or its signature no longer matches the
+                arguments. The reason is `cancelled` for a cancelled task, and `unknown_task` as for
+                `status`.
+            UnavailableError: If the last attempt timed out, or no member responds in time.
+            LimitError: If the task succeeded, but `task.quota` left no room for its result.
+            UnauthorizedError: If the access policy denies `task.read/NAME`.
+        """
+        require_seconds("timeout", timeout)
+        found = await in_node(self._wait(timeout))
+        state, subject = found.status.state, f"task {self.id!r} ({found.status.name})"
+        if state == "cancelled":
+            raise RejectedError(f"{subject} was cancelled", reason="cancelled")
+        if not found.outcome:
+            error = _quota_error(f"{subject} {state}, but its outcome wasn't stored")
+            raise error if state == "succeeded" else RemoteError(str(error))
+        if state == "failed":
+            failure = restore(decode_error(found.outcome))
+            raise failure from failure.__cause__
+        result: R = (self._contract or UNTYPED).decode(found.outcome)
+        return result
+
+    async def cancel(self, *, timeout: float = TIMEOUT) -> bool:
+        """Cancel the task if it is waiting for its time, for a worker or for another attempt.
+
+        Args:
+            timeout: Seconds to wait for the cancellation to be committed. Defaults to 5.
+
+        Returns:
+            True if the task is now cancelled, and False if it is running or has finished.
+
+        Raises:
+            UnauthorizedError: If the access policy denies `task.write/NAME`.
+            NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
+            RejectedError: As for `status`, if the handle came from `Tasks.get`.
+        """
+        operation = CancelTask(self.id, await self._writable_name(timeout), self._clock.wall())
+        return "done" in await self._store.submit([operation], timeout)
+
+    async def retry(self, *, timeout: float = TIMEOUT) -> bool:
+        """Enqueue a failed task again, with the same ID and arguments and a full set of attempts.
+
+        Args:
+            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+
+        Returns:
+            False if there was nothing to do, because the task hasn't failed.
+
+        Raises:
+            UnauthorizedError, NoQuorumError, UncertainError, RejectedError: As for `cancel`.
+        """
+        operation = RetryTask(self.id, await self._writable_name(timeout))
+        return "done" in await self._store.submit([operation], timeout)
+
+    async def _writable_name(self, timeout: float) -> str:
+        require_seconds("timeout", timeout)
+        name = (self._contract or await self.status(timeout=timeout)).name
+        self._store.kernel.access.require("task.write", name)
+        return name
+
+    async def _wait(self, timeout: float) -> FoundTask:
+        deadline = self._clock.now() + timeout
+        while True:
+            wait = min(max(0.0, deadline - self._clock.now()), POLL_WAIT)
+            found = await self._find(wait, deadline + RESPONSE_GRACE)
+            status = found.status
+            if status.state in FINISHED:
+                return found
+            if self._clock.now() >= deadline:
+                raise UncertainError(
+                    f"task {self.id!r} ({status.name}) is still {status.state} after {timeout:g} s"
+                    + (f": {status.error}" if status.error else "; wait for its result again"),
+                    state=status.state,
+                )
+
+    async def _find(self, wait: float | None, deadline: float) -> FoundTask:
+        found = await self._store.find(TaskLookup(self.id, wait), deadline)
+        if found is None:
+            raise RejectedError(
+                f"there is no task with the ID {self.id!r}; it was never enqueued, or it has "
+                "finished and expired (see the `task.result_ttl` and `task.quota` settings)",
+                reason="unknown_task",
+            )
+        return found
+
+
+def _contract_of(task: object) -> TypedContract:
+    contract = getattr(task, DECLARATION, None)
+    is_handler = isinstance(contract, Endpoint) and contract.handler is task
+    if (
+        not isinstance(contract, TypedContract)
+        or contract.yields
+        or (is_handler and not getattr(contract, "is_task", False))
+    ):
+        raise TypeError(
+            f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
+            '@service.task, or pass microos.remote("service.function", returns=...)'
+        )
+    check_task_name(contract.name)
+    return contract
+
+
+def _check_id(id: str) -> None:
+    require_str("id", id)
+    if not 0 < len(id) <= limits.TASK_ID_LENGTH or not id.isprintable():
+        raise ValueError(
+            f"a task ID must have 1 to {limits.TASK_ID_LENGTH} printable characters, got {id!r}"
+        )
+
+
+def _quota_error(problem: str) -> LimitError:
+    return LimitError(
+        f"{problem}: the task quota is exhausted; add workers, cancel waiting tasks, or raise "
+        "`task.quota` or lower `task.result_ttl` on the voters",
+        reason="quota",
+    )

@@ -1,0 +1,278 @@
+"""Background tasks under crashes, partitions, lost events and changed code."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+import microos
+from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
+from microos._base import limits
+from microos.errors import UncertainError
+from microos.task._scheduler import TaskResultsEvicted, TaskUnknown
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = pytest.mark.sim
+
+GROUP = "microos.task.mailer.send"
+send = microos.remote("mailer.send", returns=int)
+
+
+def mailer(runs: list[int], seconds: float = 0.0, **options: Any) -> Service:
+    service = Service("mailer")
+
+    @service.task(**options)
+    async def send(number: int) -> int:
+        runs.append(number)
+        await trio.sleep(seconds)
+        return 2 * number
+
+    return service
+
+
+def on_machine(number: int, services: list[Service]) -> Any:
+    return lambda machine: services if machine == number else ()
+
+
+@pytest.mark.seeds(2)
+def test_every_acknowledged_task_finishes_despite_crashes_and_partitions(seed: int) -> None:
+    runs: list[int] = []
+    rng = random.Random(seed)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(3, client=True)
+        await cluster.ready()
+        client, cancelled = cluster[3], set[int]()
+
+        async def enqueue() -> None:
+            for number in range(60):
+                while True:
+                    with suppress(MicroosError):
+                        delay = rng.choice([0.0, 0.0, 3.0, 20.0])
+                        await client.tasks.enqueue(send, number, id=f"t{number}", delay=delay)
+                        if number % 10 == 0 and await client.tasks.get(f"t{number}").cancel():
+                            cancelled.add(number)
+                        break
+                await cluster.sleep(0.2)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(enqueue)
+            for fault in rng.sample(["crash", "partition", "blackout"], 3):
+                await cluster.sleep(rng.uniform(1.0, 4.0))
+                victims = range(3) if fault == "blackout" else [cluster.leader()]
+                if fault == "partition":
+                    cluster.partition(victims, [n for n in range(4) if n not in victims])
+                    await cluster.sleep(4.0)
+                    cluster.heal()
+                else:
+                    for number in victims:
+                        cluster.crash(number)
+                    await cluster.sleep(2.0)
+                    for number in victims:
+                        cluster.start(number)
+                await cluster.ready(60.0)
+
+        for number in sorted({*range(60)} - cancelled):
+            assert await client.tasks.get(f"t{number}").result(timeout=90.0) == 2 * number
+        assert cancelled and {*runs} >= {*range(60)} - cancelled
+        cluster[0].tasks._store.machine.check()
+
+    services = lambda number: [mailer(runs, 0.5)] if number < 3 else []  # noqa: E731
+    run_cluster(scenario, 4, first=3, seed=seed, services=services)
+
+
+def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> None:
+    runs: list[int] = []
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        events, other = cluster[leader].event, cluster[(leader + 1) % 3]
+        append, has_published = events._append, trio.Event()
+
+        async def append_and_hang(*arguments: Any, **options: Any) -> Any:
+            await append(*arguments, **options)
+            has_published.set()
+            await trio.sleep_forever()
+
+        events._append = append_and_hang  # type: ignore[method-assign]
+        due = other._kernel.runtime.clock.wall() + 1.0
+        handle = await other.tasks.enqueue(send, 1, at=due)
+        await other.event.topic("reminder").publish("call Ann", at=due)
+        await has_published.wait()
+        cluster.crash(leader)
+        await cluster.sleep(10.0)
+        cluster.start(3, client=True)
+
+        assert await handle.result(timeout=30.0) == 2
+        await cluster.sleep(5.0)
+        assert len(await other.event.search(GROUP)) == 2
+        assert runs == [1]
+        assert [event.value for event in await other.event.search()] == ["call Ann"]
+
+    run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer(runs)]))
+
+
+def test_tasks_outlive_their_events_and_results_expire() -> None:
+    runs: list[int] = []
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.event.retention(seconds=2)
+        now, cancelled = [await node.tasks.enqueue(send, n, id=f"t{n}") for n in (1, 2)]
+        late = await node.tasks.enqueue(send, 3, delay=40.0)
+        for _ in range(8):
+            await cluster.sleep(1.0)
+            await node.event.topic("noise").publish(0)
+        assert await node.event.search(GROUP) == []
+        assert "unknown task 'mailer.send'" in (await now.status()).error
+        assert sum(isinstance(note.what, TaskUnknown) for note in cluster.notes) == 1
+        assert await cancelled.cancel()
+
+        cluster.start(1, client=True)
+        assert await now.result(timeout=10.0) == 2
+        assert runs == [1]
+        assert await late.result(timeout=40.0) == 6
+        with pytest.raises(RejectedError, match="no task with the ID 't1'"):
+            await now.status()
+        assert await (await node.tasks.enqueue(send, 4, id="t1")).result() == 8
+        assert runs == [1, 3, 4]
+
+    settings = Settings.local(task={"result_ttl": 15.0})
+    services = on_machine(1, [mailer(runs)])
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=services)
+
+
+def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
+    runs: list[int] = []
+    changed = Service("mailer")
+    deployed = [changed]
+
+    @changed.task
+    async def send(number: int, language: str) -> int:
+        raise AssertionError
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node, stub = cluster[0], microos.remote("mailer.send", returns=int)
+        cluster.start(1, client=True)
+        handles = [await node.tasks.enqueue(stub, n, id=f"t{n}") for n in (1, 2)]
+        for handle in handles:
+            with pytest.raises(RejectedError, match=r"expected 2 arguments.*different signature"):
+                await handle.result()
+        await cluster.sleep(10.0)
+        letters = {each.key: each for each in await node.event.dead_letters(GROUP)}
+        assert letters["t1"].value == [1]
+
+        await cluster.stop(1)
+        deployed[0] = mailer(runs)
+        cluster.start(1, client=True)
+        assert await node.event.retry_one(GROUP, letters["t1"].id)
+        await cluster.wait_until(lambda: runs == [1], within=20.0)
+        assert await handles[1].retry()
+        assert [await handle.result() for handle in handles] == [2, 4]
+        assert await node.event.retry_one(GROUP, letters["t2"].id)
+        await cluster.sleep(1.0)
+        assert runs == [1, 2]
+
+    settings = Settings.local(task={"result_ttl": 5.0})
+    run_cluster(scenario, 2, first=1, seeds=1, settings=settings, services=on_machine(1, deployed))
+
+
+def test_attempts_timeouts_concurrency_and_the_tools_for_failing_events() -> None:
+    service, started, running = Service("mailer"), Counter[str](), [0]
+
+    @service.task(attempts=3, timeout=2.0, concurrency=2)
+    async def send(kind: str) -> str:
+        started[kind] += 1
+        running.append(running[-1] + 1)
+        try:
+            await trio.sleep(9.0 if kind == "slow" else 0.1)
+        finally:
+            running.append(running[-1] - 1)
+        if kind in ("skipped", "cancelled") or (kind == "flaky" and started[kind] < 3):
+            raise ConnectionError
+        with microos.span("inside") as span:
+            return span._trace.id.hex()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        with microos.span("checkout") as span:
+            skipped, cancelled, flaky, slow = [
+                await node.tasks.enqueue(send, kind, id=kind)
+                for kind in ("skipped", "cancelled", "flaky", "slow")
+            ]
+        await cluster.sleep(0.6)
+        failing = {each.key: each for each in await node.event.failing(GROUP)}
+        assert (await skipped.status()).state == "retrying"
+        assert await node.event.skip(GROUP, failing["skipped"].id)
+        assert await cancelled.cancel() and not await slow.cancel()
+
+        assert await flaky.result() == span._trace.id.hex()
+        with pytest.raises(UnavailableError, match=r"timed out.*`Service\.task`"):
+            await slow.result()
+        assert (await skipped.status()).state == "cancelled"
+        assert (await slow.status()).attempts == 3
+        assert started == {"skipped": 1, "cancelled": 1, "flaky": 3, "slow": 3}
+        assert max(running) == 2
+
+    run_cluster(scenario, 1, services=lambda _: [service])
+
+
+def test_a_full_quota_evicts_anonymous_results_and_then_rejects_tasks() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        named = await node.tasks.enqueue(send, 0, id="named")
+        for number in range(30):
+            assert await (await node.tasks.enqueue(send, number)).result() == 2 * number
+        waiting = []
+        with pytest.raises(LimitError, match=r"`task\.quota`"):
+            while True:
+                waiting.append(await node.tasks.enqueue(send, 1, delay=3600.0))
+        assert await named.result() == 0
+        assert any(isinstance(note.what, TaskResultsEvicted) for note in cluster.notes)
+
+        await cluster.sleep(1.0)
+        last = node.tasks._store.changed
+        await cluster.sleep(70.0)
+        assert not last.is_set(), "waiting tasks cause no commands"
+        assert await waiting[0].cancel()
+        await node.tasks.enqueue(send, 1, delay=3600.0)
+
+    settings = Settings.local(task={"quota": 4 * limits.KIB})
+    run_cluster(scenario, 1, settings=settings, services=lambda _: [mailer([])])
+
+
+def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
+    backups: list[bytes] = []
+
+    async def original(cluster: Cluster) -> None:
+        await cluster.ready()
+        queued = await cluster[0].tasks.enqueue(send, 1, id="queued")
+        await cluster[0].tasks.enqueue(send, 2, id="scheduled", delay=10.0)
+        with pytest.raises(UncertainError, match="still queued"):
+            await queued.result(timeout=1.0)
+        backups.append(await cluster[0].backup())
+
+    async def replacement(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].restore(backups[0])
+
+        assert await cluster[0].tasks.get("queued").result(timeout=20.0) == 2
+        assert await cluster[0].tasks.get("scheduled").result(timeout=20.0) == 4
+
+    def services(_: int) -> Sequence[Service]:
+        return [mailer([])]
+
+    run_cluster(original, 1)
+    run_cluster(replacement, 1, seed=1, services=services)

@@ -1,0 +1,83 @@
+"""Background tasks and delayed events."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from pydantic import BaseModel
+
+import microos
+from microos import ConflictError, RejectedError, RemoteError, Service, UncertainError
+from tests.behavior.app import PATIENCE, App
+
+
+class Order(BaseModel):
+    id: int
+
+
+class BouncedError(RejectedError):
+    def __init__(self, address: str) -> None:
+        super().__init__(f"{address} bounced")
+        self.address = address
+
+
+async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App) -> None:
+    mailer = Service("mailer")
+    runs: list[int] = []
+
+    @mailer.task
+    async def confirm(order: Order) -> Order:
+        runs.append(order.id)
+        return Order(id=order.id + 1)
+
+    @mailer.task
+    async def bounce(address: str) -> None:
+        raise BouncedError(address)
+
+    @mailer.task(attempts=1)
+    async def crash() -> None:
+        raise KeyError("template")
+
+    node = await app.open()
+    early = await node.tasks.enqueue(confirm, Order(id=1), id="o-1", timeout=PATIENCE)
+    with pytest.raises(UncertainError, match=r"unknown task 'mailer\.confirm'"):
+        await early.result(timeout=0)
+    worker = await app.open(mailer)
+
+    assert await early.result(timeout=PATIENCE) == Order(id=2)
+    again = await node.tasks.enqueue(confirm, Order(id=7), id="o-1")
+    assert await again.result() == await worker.tasks.get("o-1", confirm).result() == Order(id=2)
+    assert await node.tasks.get("o-1").result() == {"id": 2}
+    assert runs == [1] and not await again.cancel()
+    with pytest.raises(ConflictError, match="different function"):
+        await node.tasks.enqueue(crash, id="o-1")
+    with pytest.raises(BouncedError) as bounced:
+        await (await node.tasks.enqueue(bounce, "ann")).result(timeout=PATIENCE)
+    assert bounced.value.address == "ann"
+    with pytest.raises(RemoteError, match="KeyError: 'template'"):
+        await (await node.tasks.enqueue(microos.remote("mailer.crash", returns=None))).result()
+
+    later = await node.tasks.enqueue(confirm, Order(id=3), delay=timedelta(days=30))
+    assert (await later.status()).state == "scheduled"
+    assert await worker.tasks.get(later.id).cancel()
+    with pytest.raises(RejectedError, match="was cancelled"):
+        await later.result()
+    with pytest.raises(RejectedError, match="no task with the ID 'o-2'"):
+        await node.tasks.get("o-2").status()
+    with pytest.raises(TypeError, match="is not a task"):
+        await node.tasks.enqueue(print)
+    with pytest.raises(ValueError, match="time zone"):
+        await node.tasks.enqueue(crash, at=datetime.now(UTC).replace(tzinfo=None))
+
+
+async def test_delayed_events_are_published_when_they_are_due(app: App) -> None:
+    node = await app.open()
+    reminders = node.event.topic("reminder", Order)
+
+    async with reminders.subscribe() as events:
+        await reminders.publish(Order(id=0), delay=timedelta(days=1), timeout=PATIENCE)
+        ids = await reminders.publish_many([Order(id=1), Order(id=2)], delay=0.01)
+        received = [await anext(events), await anext(events)]
+
+    assert [(event.id, event.value.id) for event in received] == [(ids[0], 1), (ids[1], 2)]
