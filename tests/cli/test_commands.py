@@ -136,6 +136,7 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
         stale = (await ask("services", "orders")).stderr.decode()
         called = (await ask("call", "orders.place", '"{"', "null", "--", "-1")).stdout
         strings = (await ask("call", "orders.place", "{", "7", "--text")).stdout
+        named = (await ask("call", "orders.place", "1", "--arg", 'timeout={"a": "b=c"}')).stdout
         absent = await ask("kv", "get", "carts", "ann")
         written = (await ask("kv", "put", "carts", "ann", "[1]")).stdout
         kept = (await ask("kv", "get", "carts", "ann")).stdout
@@ -148,6 +149,7 @@ async def test_without_json_tables_and_plain_values_are_printed() -> None:
     assert members.split()[:6] == ["NAME", "ADDRESS", "STATE", "READY", "SECONDS", "LAST_SEEN"]
     assert "zone=[x]" in members
     assert "foreign=2" in status
+    assert named.strip() == b'[1,{"timeout":{"a":"b=c"}}]'
     assert "retries=8" in status
     assert "ring_epoch=5" in status
     assert (changed, value) == (b"a is at version 1\n", b'{"b":1}\n')

@@ -100,12 +100,12 @@ async def right_with_keywords(node: microos.Node) -> None:
 
 
 async def wrong_with_keywords(node: microos.Node) -> None:
-    await node.call(search, 1, exact="yes")  # type: ignore[call-overload]
-    await node.call(search, 1, exakt=True)  # type: ignore[call-overload]
-    await node.call(search, key="a")  # type: ignore[call-overload]
-    await node.call(search, 1, 2, 3, True)  # type: ignore[call-overload]
+    await node.call(search, 1, exact="yes")  # type: ignore[arg-type]
+    await node.call(search, 1, exakt=True)  # type: ignore[call-arg]
+    await node.call(search, key="a")  # type: ignore[arg-type, call-arg]
+    await node.call(search, 1, 2, 3, True)  # type: ignore[arg-type, call-arg]
     await node.with_options(timeout="1").call(search, 1)  # type: ignore[arg-type]
-    await node.with_options().call(search, 1, timeout=1.0)  # type: ignore[call-overload]
+    await node.with_options().call(search, 1, timeout=1.0)  # type: ignore[call-arg]
 
 
 async def wrong(node: microos.Node) -> None:
@@ -138,7 +138,7 @@ def right_in_threads(node: blocking.Node) -> None:
 def wrong_in_threads(node: blocking.Node) -> None:
     node.call(left, "book")  # type: ignore[arg-type]
     node.call(find, 1)  # type: ignore[arg-type]
-    node.call(search, 1, exact="yes")  # type: ignore[call-overload]
-    node.with_options().call(search, 1, exakt=True)  # type: ignore[call-overload]
+    node.call(search, 1, exact="yes")  # type: ignore[arg-type]
+    node.with_options().call(search, 1, exakt=True)  # type: ignore[call-arg]
     node.event.topic("order.placed", int).publish("five")  # type: ignore[arg-type]
     node.kv.bucket("carts", int).put("ann", "x")  # type: ignore[arg-type]
