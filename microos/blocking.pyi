@@ -10,6 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractContextManager
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
@@ -55,6 +56,7 @@ from microos.router._statistics import RouterStatistics
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._messages import LockOwner, LockWaiter
+from microos.task._record import TaskStatus
 from microos.trace._traces import Trace, TraceSearchResult
 
 P = ParamSpec("P")
@@ -71,6 +73,7 @@ class Node:
     auth: Auth
     config: Config
     event: Events
+    tasks: Tasks
     kv: Kv
     db: Databases
     sync: Sync
@@ -587,6 +590,8 @@ class Topic(Generic[T]):
         id: str = ...,
         metadata: Mapping[str, str] | None = ...,
         content_type: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
         timeout: float = ...,
     ) -> str: ...
     def publish_many(
@@ -597,6 +602,8 @@ class Topic(Generic[T]):
         ids: Sequence[str] = ...,
         metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = ...,
         content_type: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
         timeout: float = ...,
     ) -> list[str]: ...
     def subscribe(
@@ -828,6 +835,55 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None: ...
+
+class Tasks:
+    @overload
+    def enqueue(
+        self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    @overload
+    def enqueue(
+        self,
+        task: Callable[[*Arguments], Coroutine[Any, Any, R]],
+        /,
+        *arguments: *Arguments,
+        id: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
+        timeout: float = ...,
+    ) -> TaskHandle[R]: ...
+    @overload
+    def enqueue(
+        self,
+        task: Callable[[*Arguments], R],
+        /,
+        *arguments: *Arguments,
+        id: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
+        timeout: float = ...,
+    ) -> TaskHandle[R]: ...
+    @overload
+    def enqueue(
+        self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    def enqueue(
+        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> TaskHandle[Any]: ...
+    @overload
+    def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
+    @overload
+    def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
+    @overload
+    def get(self, id: str, task: None = ...) -> TaskHandle[Any]: ...
+
+class TaskHandle(Generic[R]):
+    id: str
+
+    def status(self, *, timeout: float = ...) -> TaskStatus: ...
+    def result(self, *, timeout: float = ...) -> R: ...
+    def cancel(self, *, timeout: float = ...) -> bool: ...
+    def retry(self, *, timeout: float = ...) -> bool: ...
 
 class Traces:
     def read(self, id: str, *, timeout: float = ...) -> Trace: ...

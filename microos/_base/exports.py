@@ -47,7 +47,7 @@ def dir_of_exports(namespace: dict[str, Any]) -> Callable[[], list[str]]:
 PUBLIC_MODULES = (
     *("aio", "blocking", "errors", "settings", "service", "http", "testing"),
     *("auth", "config", "db", "discovery", "event", "kv"),
-    *("log", "metrics", "monitor", "router", "sync", "trace"),
+    *("log", "metrics", "monitor", "router", "sync", "task", "trace"),
 )
 
 INTEGRATIONS = tuple(

@@ -4,10 +4,10 @@
     restore   file ─▶ the next epoch of a running cluster
 
 A backup contains the config with its history and audit trail, accounts, policy rules, durable
-buckets and tasks, and optionally the durable events and consumer offsets. Sessions, locks and the ring belong
-to running processes, so they aren't backed up and are unaffected by a restore. A restore starts an
-epoch higher than the one recorded in the backup, so that new fencing tokens are greater than any
-issued by the original cluster.
+buckets and tasks, and optionally the durable events and consumer offsets. Sessions, locks and the
+ring belong to running processes, so they aren't backed up and are unaffected by a restore. A
+restore starts an epoch higher than the one recorded in the backup, so that new fencing tokens are
+greater than any issued by the original cluster.
 
 The file uses the checksummed snapshot format (`_storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
@@ -94,6 +94,12 @@ class BackupIncomplete(msgspec.Struct, frozen=True):
     missing_buckets: tuple[str, ...]
 
 
+class BackupLacksTasks(msgspec.Struct, frozen=True):
+    """A backup was taken on an observer, which doesn't store tasks and delayed events."""
+
+    _logged_as = ("warning", "backup_lacks_tasks")
+
+
 _decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
@@ -127,6 +133,9 @@ async def backup(
             f"node {node.name!r} is an observer and doesn't store durable buckets; back up a voter "
             "instead (`microos status` lists them)"
         )
+    if not has_log:
+        # An observer can't tell whether there are tasks. A restore leaves them as they are.
+        node.telemetry.emit("node", BackupLacksTasks())
     chunks = [encode(BackupHeader(epoch, len(state))), *state]
     size = sum(map(len, chunks))
     if events is not None:

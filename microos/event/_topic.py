@@ -7,8 +7,8 @@
 | `order.**` | `order` and every topic below it |
 
 A wildcard pattern matches platform topics only if it starts with `microos.`, and matches dead
-letter topics only if it ends with `.dlq`. Likewise, the topics that deliver background tasks require
-the prefix `microos.task.`. They are covered by the rules for their tasks.
+letter topics only if it ends with `.dlq`. The topics that deliver background tasks are matched only
+by patterns that start with `microos.task.`, and are covered by the rules for their tasks.
 
 Access to a dead letter topic also requires the same access to its source topic, because it contains
 that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,

@@ -150,6 +150,9 @@ class TaskScheduler:
         return delay if delay <= 0 or delay == inf else min(max(delay, 0.001), TIMER_MAX)
 
     async def _step(self) -> None:
+        if self._is_new_leader:
+            # A leader that is still replaying the log would publish old delayed events again.
+            await self._kernel.log.barrier(timeout=TIMEOUT)
         lost: list[tuple[str, int]] = []
         if self._clock.now() >= self._audit_at:
             self._audit_at = inf

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime, timedelta
 from math import inf
-from typing import Any, Generic, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
 
 import msgspec
 
@@ -42,6 +42,7 @@ from microos.task._record import FINISHED, TIME_MAX, TaskStatus, decode_error
 from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore
 from microos.task._worker import TaskWorker
 
+P = ParamSpec("P")
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
@@ -52,6 +53,9 @@ RESPONSE_GRACE = 1.0
 """Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
 
 ID_BYTES = 12
+
+OPTIONS = {"id": "", "delay": None, "at": None, "timeout": TIMEOUT}
+"""The options of `Tasks.enqueue`, and their defaults."""
 
 
 class Tasks(Handle):
@@ -83,10 +87,16 @@ class Tasks(Handle):
     def _add_worker(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
         self._groups.add(TaskWorker(self._store, self._groups, declared, subscriber))
 
+    # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
+    @overload
+    async def enqueue(
+        self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
     @overload
     async def enqueue(
         self,
         task: Callable[[*Arguments], Coroutine[Any, Any, R]],
+        /,
         *arguments: *Arguments,
         id: str = ...,
         delay: float | timedelta | None = ...,
@@ -97,21 +107,20 @@ class Tasks(Handle):
     async def enqueue(
         self,
         task: Callable[[*Arguments], R],
+        /,
         *arguments: *Arguments,
         id: str = ...,
         delay: float | timedelta | None = ...,
         at: float | datetime | None = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
+    @overload
+    async def enqueue(
+        self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
     @in_caller
     async def enqueue(
-        self,
-        task: Callable[[*Arguments], Any],
-        *arguments: *Arguments,
-        id: str = "",
-        delay: float | timedelta | None = None,
-        at: float | datetime | None = None,
-        timeout: float = TIMEOUT,
+        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
     ) -> TaskHandle[Any]:
         """Store a task durably, so that an instance of its service runs it at least once.
 
@@ -121,13 +130,16 @@ class Tasks(Handle):
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
             arguments: The function's arguments, at most 256 KiB when encoded.
-            id: An idempotency key of up to 256 characters, unique across all tasks. If a task with
-                this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle
-                and nothing is enqueued. By default a unique ID is generated.
-            delay: How long to wait before running the task, in seconds or as a `timedelta`. By
-                default it runs as soon as possible.
-            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
-            timeout: Seconds to wait for the task to be stored. Defaults to 5.
+            keywords: The function's keyword arguments, and the options `id`, `delay`, `at` and
+                `timeout`. A parameter with such a name takes precedence, unless you pass it by
+                position. Type checkers accept options only if all arguments are positional.
+
+        `id` is an idempotency key of up to 256 characters, unique across all tasks. If a task with
+        this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle and
+        nothing is enqueued. By default a unique ID is generated.
+
+        `delay`, in seconds or as a `timedelta`, or `at`, as Unix time or an aware `datetime`, holds
+        the task back. `timeout` is the number of seconds to wait for it to be stored, 5 by default.
 
         Returns:
             A handle for the task's status and result.
@@ -143,11 +155,12 @@ class Tasks(Handle):
             ValueError: If `id`, `delay` or `at` is invalid.
         """
         contract = _contract_of(task)
+        id, delay, at, timeout = _take_options(contract, len(arguments), keywords)
         if id != "":
             _check_id(id)
         require_seconds("timeout", timeout)
         due = self._due_time(delay, at)
-        body = contract.encode(arguments)
+        body = contract.encode_call(arguments, keywords)
         if len(body) > limits.TASK_VALUE_MAX:
             raise LimitError(
                 f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
@@ -277,9 +290,11 @@ class TaskHandle(Handle, Generic[R]):
         'cancelled'
     """
 
+    id: str
+    """The ID of the task, which `Tasks.get` accepts on any node."""
+
     def __init__(self, store: TaskStore, id: str, contract: TypedContract | None) -> None:
         self.id = id
-        """The ID of the task, which `Tasks.get` accepts on any node."""
         self._store = store
         self._clock = store.kernel.runtime.clock
         self._contract = contract
@@ -410,6 +425,16 @@ def _contract_of(task: object) -> TypedContract:
         )
     check_task_name(contract.name)
     return contract
+
+
+def _take_options(contract: TypedContract, positional: int, keywords: dict[str, Any]) -> list[Any]:
+    """Remove the options from `keywords`, and return their values in the order of `OPTIONS`."""
+    parameters = contract.parameters[positional:] if isinstance(contract, Endpoint) else ()
+    taken = [each.name for each in parameters if not each.is_positional_only]
+    return [
+        default if name in taken else keywords.pop(name, default)
+        for name, default in OPTIONS.items()
+    ]
 
 
 def _check_id(id: str) -> None:

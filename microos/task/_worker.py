@@ -21,7 +21,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.event._consumer import DeadLetter, EventDelivery
-from microos.event._record import EventRecord, StoredEvent, decode_record, original_id
+from microos.event._record import FAILED_GROUP, EventRecord, StoredEvent, decode_record
 from microos.event._subscriber import RETRY_DELAY, TIMEOUT, ConsumerGroups, GroupConsumer
 from microos.event._topic import DurableSubscription
 from microos.event._transient import MessageSubscriber
@@ -53,7 +53,9 @@ class TaskWorker(GroupConsumer):
     async def _handle(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         name, position = self.declared.name, delivery.stored.position
         record = decode_record(delivery.stored.record)
-        is_redrive = bool(original_id(record))
+        is_redrive = FAILED_GROUP in record.metadata
+        if is_redrive and record.metadata[FAILED_GROUP] != self.declared.group:
+            return None  # This retried dead letter is addressed to another group.
         claim = ClaimTask(record.key, name, _serial(record), position, delivery.attempt, is_redrive)
         verdict = await self._commit(claim, session)
         if verdict == "ignored":

@@ -1,7 +1,7 @@
 """Every route, against every resource, for every kind of caller.
 
-    resource    bucket, durable bucket, table, topic, dead letters, config, lock, endpoint,
-                trace, log, telemetry, account, built-in documents, backup
+    resource    bucket, durable bucket, table, topic, dead letters, task, config, lock,
+                endpoint, trace, log, telemetry, account, built-in documents, backup
     route       the library on a member, the library on an untrusted client without any checks of
                 its own, the control socket, and HTTP; each with its watches and streams
     caller      anonymous, without the scope, denied by a rule, allowed
@@ -61,6 +61,8 @@ from microos.auth._messages import (
 )
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.event._group_machine import CommitOffsets, DeleteGroup, GroupMachine, JoinGroup
+from microos.event._machine import EventMachine, PublishEvents
+from microos.event._record import EventRecord
 from microos.http._endpoint import HttpCaller
 from microos.kv._durable import DurableGet, PollDurableChanges
 from microos.kv._durable_machine import DeclareDurableBucket, DurableNames
@@ -70,6 +72,7 @@ from microos.ring.entry import name_of
 from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
+from microos.task._machine import ClaimTask, DelayEvent, ReportTask, TaskBatch, TaskMachine
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -192,6 +195,7 @@ def table(node: Node) -> Any:
 
 TABLE = {"database": "shop", "table": SECRET}
 DEAD = "orders.dlq"
+TASK, TASK_TOPIC = microos.remote("shop.echo", returns=str), "microos.task.shop.echo"
 
 RESOURCES = [
     bucket(f"{SECRET}-memory"),
@@ -230,6 +234,7 @@ RESOURCES = [
         ],
         [
             lambda node: node.event.topic(SECRET).publish(SECRET),
+            lambda node: node.event.topic(SECRET).publish(SECRET, delay=1e6),
         ],
         {
             **dict.fromkeys(("event.search", "event.topics", "event.groups"), {}),
@@ -277,6 +282,22 @@ RESOURCES = [
             "event.skip": {"group": "dead", "id": "1"},
             "event.discard": {"group": "failing"},
         },
+    ),
+    Resource(
+        "task",
+        [
+            lambda node: node.tasks.get(SECRET).status(),
+            lambda node: node.tasks.get(SECRET).result(),
+            lambda node: node.event.search(TASK_TOPIC),
+            lambda node: node.event.search("microos.task.**"),
+        ],
+        [
+            lambda node: node.tasks.enqueue(TASK, ""),
+            lambda node: node.tasks.get(SECRET, TASK).cancel(),
+            lambda node: node.tasks.get(SECRET, TASK).retry(),
+            lambda node: node.event.retry(TASK_TOPIC),
+        ],
+        {"event.search": {"topic": TASK_TOPIC}},
     ),
     Resource(
         "config",
@@ -480,6 +501,26 @@ OWN_SESSION_COMMANDS = "AnnounceClient ReleaseLock CancelAcquire LeaveGroup".spl
 """Commands that only affect what belongs to the client's own session, so no rule applies."""
 
 
+def forge_task_event(node: Node) -> bytes:
+    return encode(EventRecord(TASK_TOPIC, SECRET, "", 0, "web", b""))
+
+
+def operate(node: Node, operation: Any) -> Any:
+    return submit(node, TaskMachine, TaskBatch((operation,)))
+
+
+WORKER_REQUESTS: list[Probe] = [
+    lambda node: operate(node, ClaimTask(SECRET, TASK.name, 1, 1, 1, False)),
+    lambda node: operate(node, ReportTask(SECRET, TASK.name, 1, 1, "succeeded", 0.0, b"")),
+    lambda node: operate(node, DelayEvent(forge_task_event(node), 1.0, False)),
+    lambda node: submit(node, EventMachine, PublishEvents((forge_task_event(node),))),
+    lambda node: submit(
+        node, GroupMachine, JoinGroup(f"{TASK_TOPIC}2", 1, 0, node.name, ("a",), 0, "web", node.id)
+    ),
+]
+"""Attempts to pose as another service's worker or as the scheduler, which no rule can allow."""
+
+
 def services(number: int) -> list[Service]:
     if number != HOLDER:
         return [Service("web")] * (number != OPERATOR)
@@ -508,6 +549,10 @@ def services(number: int) -> list[Service]:
     async def give_up(value: str) -> None:
         raise ValueError(value)
 
+    @shop.task
+    async def echo(value: str) -> str:
+        return value
+
     @shop.check
     async def s3cret() -> None: ...
 
@@ -535,6 +580,7 @@ class Matrix:
         await node.kv.bucket(f"{SECRET}-durable", durable=True).put(SECRET, SECRET)
         for topic in (SECRET, DEAD, f"{SECRET}-poison"):
             await node.event.topic(topic).publish(SECRET, key="key")
+        await node.tasks.enqueue(TASK, SECRET, id=SECRET)
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
@@ -669,6 +715,8 @@ class Matrix:
                     probes += [("cluster", each, False) for each in MEMBER_METHODS]
                 if kind == "anonymous" and number == CLIENT:
                     probes += [("requests", each, False) for each in RAW_REQUESTS]
+                for each in WORKER_REQUESTS if (kind, number) == ("allowed", CLIENT) else ():
+                    await self.expect("worker", partial(each, node), allowed=False, reveals=False)
                 for name, each, reveals in probes:
                     await self.expect(
                         f"{route}, {kind}, {name} (line {each.__code__.co_firstlineno})",

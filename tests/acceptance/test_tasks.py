@@ -14,8 +14,11 @@ import trio
 import microos
 from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
 from microos._base import limits
-from microos.errors import UncertainError
+from microos.errors import UnauthorizedError, UncertainError
+from microos.settings import ShutdownSettings
 from microos.task._scheduler import TaskResultsEvicted, TaskUnknown
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -166,7 +169,7 @@ def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
         cluster.start(1, client=True)
         handles = [await node.tasks.enqueue(stub, n, id=f"t{n}") for n in (1, 2)]
         for handle in handles:
-            with pytest.raises(RejectedError, match=r"expected 2 arguments.*different signature"):
+            with pytest.raises(RejectedError, match=r"language.*different signature"):
                 await handle.result()
         await cluster.sleep(10.0)
         letters = {each.key: each for each in await node.event.dead_letters(GROUP)}
@@ -276,3 +279,31 @@ def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
 
     run_cluster(original, 1)
     run_cluster(replacement, 1, seed=1, services=services)
+
+
+def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() -> None:
+    runs: list[int] = []
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        policy = cluster[0].auth.policy
+        await policy.allow("task.*/mailer.*", scope="", source="web")
+        await policy.allow("event.*/unrelated")
+        await policy.set_mode("enforce")
+        await join_client(cluster, 1, "web")
+        await join_client(cluster, 2, "mailer", shutdown=ShutdownSettings(grace_period=1.0))
+        handle = await cluster[1].tasks.enqueue(send, 1)
+        await cluster.wait_until(lambda: runs == [1], within=10.0)
+        with pytest.raises(UnauthorizedError, match=r"task\.write/mailer\.send"):
+            await cluster[2].tasks.enqueue(send, 2)
+
+        await join_client(cluster, 3, "mailer")
+        await cluster.stop(2)
+
+        assert await handle.result(timeout=30.0) == 2
+        assert runs == [1, 1]
+
+    def services(number: int) -> Sequence[Service]:
+        return [[], [Service("web")]][number] if number < 2 else [mailer(runs, 10.0, attempts=1)]
+
+    run_cluster(scenario, 4, first=0, settings=SETTINGS, services=services)

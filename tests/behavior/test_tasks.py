@@ -32,8 +32,8 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
         return Order(id=order.id + 1)
 
     @mailer.task
-    async def bounce(address: str) -> None:
-        raise BouncedError(address)
+    async def bounce(id: int, *, at: str) -> None:
+        raise BouncedError(f"{id}@{at}")
 
     @mailer.task(attempts=1)
     async def crash() -> None:
@@ -53,8 +53,9 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
     with pytest.raises(ConflictError, match="different function"):
         await node.tasks.enqueue(crash, id="o-1")
     with pytest.raises(BouncedError) as bounced:
-        await (await node.tasks.enqueue(bounce, "ann")).result(timeout=PATIENCE)
-    assert bounced.value.address == "ann"
+        await (await node.tasks.enqueue(bounce, id=7, at="shop")).result(timeout=PATIENCE)
+    assert bounced.value.address == "7@shop"
+    assert (await node.tasks.enqueue(bounce, 7, at="shop", id="b-1")).id == "b-1"
     with pytest.raises(RemoteError, match="KeyError: 'template'"):
         await (await node.tasks.enqueue(microos.remote("mailer.crash", returns=None))).result()
 
