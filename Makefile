@@ -17,6 +17,8 @@
 #   make site                         builds the documentation site in build/site
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
+# macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
+
 .PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
@@ -38,6 +40,8 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
 $(BASE): pyproject.toml constraints.txt
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
+		echo "$(PYTHON) is not Python 3.11 or later; name one, as in 'make PYTHON=python3.13'" >&2; exit 1; }
 	$(PYTHON) -m venv .venv
 	$(INSTALL) pip
 	$(INSTALL) --build-constraint constraints.txt --editable ".[auth,cli,http]"

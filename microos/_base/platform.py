@@ -29,6 +29,8 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
+from math import inf
+from operator import mul
 from pathlib import Path
 from typing import NamedTuple
 
@@ -277,7 +279,7 @@ class ProcessInfo(NamedTuple):
     stack_address: str = ""
     """Where the stack starts, which a fork preserves and exec randomizes. Empty if unknown."""
     runnable_seconds: float = 0.0
-    """The time spent running or waiting for a CPU, as far as it is known."""
+    """The time spent running or waiting for a CPU. Without /proc, this is an estimate."""
 
 
 def process_clock() -> float:
@@ -349,7 +351,8 @@ def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
         with suppress(ValueError):
             pid, parent_pid, state, flags, cpu_time, _, *rest = line.split()
             # The CPU time is formatted as [[DD-]HH:]MM:SS[.ss].
-            parts = reversed(cpu_time.replace("-", ":").split(":"))
+            parts = map(float, reversed(cpu_time.replace("-", ":").split(":")))
+            used = sum(map(mul, parts, (1, 60, 3600, 86_400)))
             # `strptime` would expect the month's name in the application's locale.
             month, day, clock, year, *command = rest
             number = "JanFebMarAprMayJunJulAugSepOctNovDec".index(month) // 3 + 1
@@ -360,10 +363,8 @@ def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
                 is_forked=not int(flags, 16) & _P_EXEC if IS_MACOS else bool(int(flags) & 1),
                 started_at=timegm((int(year), number, int(day), *map(int, clock.split(":")))),
                 command_line=" ".join(command),
-                runnable_seconds=sum(
-                    float(part) * unit
-                    for part, unit in zip(parts, (1, 60, 3600, 86_400), strict=False)
-                ),
+                # A runnable process may have been waiting for a CPU ever since it started.
+                runnable_seconds=inf if state.startswith("R") else used,
             )
 
 

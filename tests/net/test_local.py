@@ -95,6 +95,7 @@ def test_a_directory_accessible_to_others_is_not_used(runtime: Path) -> None:
         LocalSocket("shop", ADDRESS, None)
 
 
+@pytest.mark.linux("SO_PEERCRED")
 async def test_processes_of_other_users_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     ours = LocalSocket("shop", ADDRESS, None)
     listener = SystemListener(ours.socket)

@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 
+from microos._base.platform import boot_id
 from microos._storage.system import SystemDisk
 from microos.errors import StorageError
 
@@ -28,6 +29,7 @@ async def test_locked_directory_error_names_the_process(tmp_path: Path) -> None:
     await (await SystemDisk.acquire(tmp_path / "data")).close()
 
 
+@pytest.mark.skipif(not boot_id(), reason="this system has no boot ID")
 async def test_a_directory_proves_that_its_last_process_exited_unless_it_was_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,7 +31,7 @@ def fail(number: int) -> OSError:
 
 def restrict(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("open", "os.listdir", "os.scandir"):
-        if str(arguments[0]).startswith(("/proc", "/sys/", "/dev/full", "/dev/shm")):
+        if str(arguments[0]).startswith(("/proc", "/sys/", "/dev/full")):
             raise fail(errno.ENOENT)
     elif event in ("socket.bind", "socket.connect"):
         address = arguments[1]
@@ -49,8 +49,6 @@ def control_file(file: Any, command: int, *more: Any, real: Any = fcntl.fcntl) -
 def set_option(self: Any, *option: Any, real: Any = socket.socket.setsockopt) -> None:
     if option[:2] == (socket.SOL_SOCKET, socket.SO_RCVBUF) and option[2] > 1 << 20:
         raise fail(errno.ENOBUFS)
-    if option[:2] == (socket.SOL_SOCKET, socket.SO_LINGER):
-        raise fail(errno.EINVAL)
     real(self, *option)
 
 

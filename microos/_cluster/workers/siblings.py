@@ -134,7 +134,8 @@ class SiblingRegistry:
         self._file: _UninheritedFile | None = None
         self._lock: _UninheritedFile | None = None
         self._is_temporary = False
-        self._started_at = platform.process_clock() if parent else 0.0
+        # Start times can't tell which processes came later, because `ps` truncates them to seconds.
+        self._earlier = {(each.pid, each.started_at) for each in self._siblings()}
 
     @classmethod
     async def enter(
@@ -364,15 +365,16 @@ class SiblingRegistry:
 
     def _starting_workers(self) -> set[int]:
         """Return the PIDs of recently spawned sibling processes that may still be starting."""
-        if self.parent is None:
-            return set()
         now = platform.process_clock()
         return {
-            child.pid
-            for child in platform.child_processes(self.parent)
-            if child.started_at > self._started_at and not child.is_zombie
-            if now - child.started_at - child.runnable_seconds < REPLACEMENT_STARTUP
+            each.pid
+            for each in self._siblings()
+            if (each.pid, each.started_at) not in self._earlier and not each.is_zombie
+            if now - each.started_at - each.runnable_seconds < REPLACEMENT_STARTUP
         }
+
+    def _siblings(self) -> list[platform.ProcessInfo]:
+        return [] if self.parent is None else platform.child_processes(self.parent)
 
     def _unlock(self) -> None:
         for descriptor in (self._file, self._lock):
