@@ -17,8 +17,8 @@ import click
 
 import blocking_stub
 from microos._base.fields import field_types, get_field
+from microos._cli import RUNNERS, dev, recover, run
 from microos._cli import daemon as node
-from microos._cli import recover
 from microos._cli.commands import cli
 from microos.settings import Settings
 
@@ -94,7 +94,7 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 
 ## Global options
 
-Every `microos` command accepts these options, before or after the command's name:
+All commands except `run` and `dev` accept these options, before or after the command's name:
 
 {shared}
 
@@ -122,6 +122,8 @@ def command_manual() -> str:
     """Return the text of docs/cli.md."""
     sections = ["## microos-node", *program_section(node.parser())]
     sections += ["## microos-node recover", *program_section(recover.parser())]
+    sections += ["## microos run", *program_section(run.parser())]
+    sections += ["## microos dev", *program_section(dev.parser())]
     shared = [option for p in cli.commands["overview"].params if (option := option_of(p))]
     sections += command_sections("microos", cli, shared)
     return COMMANDS.format(shared=table(shared), commands="\n\n".join(sections))
@@ -158,7 +160,7 @@ def command_sections(
     if options := [option for option in options if option not in shared]:
         yield table(options)
     if isinstance(command, click.Group):
-        for each in sorted(command.commands):
+        for each in sorted(set(command.commands) - set(RUNNERS)):
             yield from command_sections(f"{name} {each}", command.commands[each], shared)
 
 

@@ -29,7 +29,7 @@ from microos._node.open import opener
 from microos._portal.node_thread import NodeThread
 from microos._portal.proxy import OnEntered, RunningBlock, handle_of
 from microos._portal.threads import ThreadBlock
-from microos.service._current import lazy_nodes
+from microos.service._current import hosting_node, lazy_nodes
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -122,7 +122,7 @@ def lazy(
         )
 
     open_now()  # Validates the settings without starting a node.
-    return LazyNode(open_now)
+    return LazyNode(open_now, services)
 
 
 def current_node() -> Any:
@@ -166,7 +166,10 @@ class LazyNode:
         >>> await asyncio.to_thread(shared.close)
     """
 
-    def __init__(self, open_now: Callable[[], ThreadBlock]) -> None:
+    def __init__(
+        self, open_now: Callable[[], ThreadBlock], services: Sequence[Service] = ()
+    ) -> None:
+        self._services = services
         self._open_now = open_now
         self._forget()
         lazy_nodes[self] = LazyNode._opened
@@ -190,6 +193,9 @@ class LazyNode:
 
     def _opened(self) -> Any:
         """Return the node, opening it first if necessary."""
+        host = handle_of(hosting_node()) if self._node is None else None
+        if host is not None and self._services and self._services[0] in host._services:
+            return host._for_threads  # The node's own code is running while it opens or closes.
         known = self._failure
         with self._lock:
             if self._failure is not None and self._failure is not known:

@@ -11,6 +11,7 @@ REQUIREMENTS = {
     "auth": ["joserfc>=1", "zxcvbn>=4.5"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "cli": ["click>=8.1", "rich>=14"],
+    "dev": ["watchfiles>=1"],
     "django": ["django>=5"],
     "fastapi": ["fastapi>=0.115"],
     "flask": ["flask>=3"],

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -17,7 +18,18 @@ from microos._admin.output import missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
-from microos._cli import access, backup, completion, console, lock, logs, overview, route  # noqa: F401
+from microos._cli import (  # noqa: F401
+    RUNNERS,
+    access,
+    backup,
+    completion,
+    console,
+    lock,
+    logs,
+    overview,
+    route,
+    run_runner,
+)
 from microos._cli.derived import LOCAL_COMMANDS, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_error
 from microos._cli.groups import Command, CommandGroup
@@ -70,6 +82,7 @@ def cli() -> None:
 
     \b
     Examples:
+      microos dev
       microos members
       microos status --node 127.0.0.1:7947 --json
       microos config set orders.limits.per_minute 100
@@ -101,6 +114,16 @@ def keygen(as_json: bool) -> None:
 
 
 LOCAL_COMMANDS.update(keygen=keygen, completion=completion.completion)
+
+for _name, _summary in RUNNERS.items():
+    LOCAL_COMMANDS[_name] = click.Command(
+        _name,
+        context_settings={"ignore_unknown_options": True},
+        callback=partial(run_runner, _name),
+        params=[click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED)],
+        help=_summary,
+        add_help_option=False,
+    )
 
 
 @custom("leave")

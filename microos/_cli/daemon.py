@@ -4,7 +4,7 @@ Settings come from a file, the environment and the command line, and all invalid
 reported together. SIGTERM and SIGINT shut the node down gracefully, a second signal aborts the
 handover, and `microos leave` decommissions the node. After a shutdown, the exit code is 0 unless
 the node failed to hand over data that another node could have accepted. `microos-node recover` is
-implemented in `recover.py`.
+implemented in `recover.py`, and `microos run` (`run.py`) shares the options and the main loop.
 """
 
 from __future__ import annotations
@@ -12,26 +12,30 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import signal
 import sys
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
 from microos._base.extras import missing_extra
 from microos._base.types import Address, parse_address
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
+from microos._cli.signals import StopRequests
 from microos._telemetry.log_record import record
 from microos.errors import MicroosError, SettingsError
 from microos.log._file import RotatingLogFile
 from microos.log._formats import NODE_LOGGER, ConsoleFormatter, EcsFormatter
 from microos.log._output import DAY, LogOutput, StandardStream, install, log_node_event, uninstall
 from microos.settings import _PRESETS, Settings
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+    from microos.http._server import HttpServer
 
 LOG_FILE = "log.json"
 """The name of the log file in the data directory."""
@@ -78,13 +82,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except MicroosError as error:
         sys.exit(report_error("microos-node", error))
     if options.print_settings:
-        try:
-            sys.stdout.write(settings.explain())
-            sys.stdout.flush()
-        except OSError as error:
-            sys.exit(report_write_error("microos-node", error))
+        if code := print_settings("microos-node", settings):
+            sys.exit(code)
         return
-    stdout = _start_logging(settings, options.log_file, as_json=options.json_log)
+    fields = {"service.name": "microos-node", "service.version": version("microos")}
+    # Set the root logger to `warning`, because database drivers log every request at `info`.
+    stdout = start_logging(
+        settings, options.log_file, as_json=options.json_log, level=logging.WARNING, fields=fields
+    )
     try:
         code = _run(settings, options.service, options.db, options.http, stdout)
     finally:
@@ -101,17 +106,33 @@ def _find_subcommand(arguments: Sequence[str], name: str) -> int | None:
     return None
 
 
-def _start_logging(settings: Settings, file: str | None, *, as_json: bool) -> LogOutput:
+def print_settings(program: str, settings: Settings) -> int:
+    """Print the settings for `--print-settings`, and return the exit code."""
+    try:
+        sys.stdout.write(settings.explain())
+        sys.stdout.flush()
+    except OSError as error:
+        return report_write_error(program, error)
+    return 0
+
+
+def start_logging(
+    settings: Settings,
+    file: str | None,
+    *,
+    as_json: bool,
+    level: int,
+    fields: dict[str, str] | None = None,
+) -> LogOutput:
     """Start logging to standard output and the log file, and return the stdout `LogOutput`."""
-    fields = {"service.name": "microos-node", "service.version": version("microos")}
+    fields = fields or {}
     stream = StandardStream(None if sys.stdout is None else 1, "standard output")
     text = ConsoleFormatter(has_colors=os.isatty(1), has_date=True)
     outputs = [LogOutput(EcsFormatter(fields) if as_json else text, stream)]
     if file != NO_FILE and (file is not None or settings.data_dir is not None):
         path = Path(file) if file else Path(settings.data_dir or "") / LOG_FILE
         outputs.append(LogOutput(EcsFormatter(fields), RotatingLogFile(path, LOG_FILE_SIZE, DAY)))
-    # Set the root logger to `warning`, because database drivers log every request at `info`.
-    install(outputs, logging.WARNING)
+    install(outputs, level)
     logging.getLogger(NODE_LOGGER).setLevel(logging.INFO)
     return outputs[0]
 
@@ -127,13 +148,49 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"microos {version('microos')}")
 
+    add = parser.add_argument_group("service options").add_argument
+    add(
+        "--service",
+        metavar="NAME[=VERSION|=URL[,HEALTH]]",
+        type=_parse_service,
+        action="append",
+        default=[],
+        help="register a service that runs alongside this node, or an HTTP service at URL whose "
+        "HEALTH path is checked every 10 seconds (repeatable)",
+    )
+    add(
+        "--db",
+        metavar="NAME=URL",
+        type=_parse_database,
+        action="append",
+        default=[],
+        help="serve a database to the cluster as NAME, such as shop=sqlite:///shop.db; a {path} in "
+        "the URL is replaced with that config value (repeatable)",
+    )
+    add_http_option(add)
+    add_node_options(parser, port="port 7946")
+    return parser
+
+
+def add_http_option(add: Callable[..., object]) -> None:
+    add(
+        "--http",
+        metavar="HOST:PORT",
+        type=_parse_http_address,
+        help="serve the console, the HTTP API, health checks and metrics at this address; requires "
+        "the `http` extra",
+    )
+
+
+def add_node_options(parser: argparse.ArgumentParser, *, port: str) -> None:
+    """Add the options that `microos run` shares. `port` describes the default port."""
     add = parser.add_argument_group("node options").add_argument
     add("--name", help="human-readable node name, which must be unique in the cluster")
     add(
         "--bind",
         metavar="HOST:PORT",
         help="IP address and port, or range FIRST-LAST, to listen on; port 0 picks a free one "
-        "(default: port 7946 on the address that routes to the seeds, or else on 127.0.0.1)",
+        f"(default: {port} on the address that routes to the seeds, or else on 127.0.0.1)",
     )
     add(
         "--advertise",
@@ -187,33 +244,6 @@ def parser() -> argparse.ArgumentParser:
         "name that reaches several nodes",
     )
 
-    add = parser.add_argument_group("service options").add_argument
-    add(
-        "--service",
-        metavar="NAME[=VERSION|=URL[,HEALTH]]",
-        type=_parse_service,
-        action="append",
-        default=[],
-        help="register a service that runs alongside this node, or an HTTP service at URL whose "
-        "HEALTH path is checked every 10 seconds (repeatable)",
-    )
-    add(
-        "--db",
-        metavar="NAME=URL",
-        type=_parse_database,
-        action="append",
-        default=[],
-        help="serve a database to the cluster as NAME, such as shop=sqlite:///shop.db; a {path} in "
-        "the URL is replaced with that config value (repeatable)",
-    )
-    add(
-        "--http",
-        metavar="HOST:PORT",
-        type=_parse_http_address,
-        help="serve the console, the HTTP API, health checks and metrics at this address; requires "
-        "the `http` extra",
-    )
-
     add = parser.add_argument_group("settings options").add_argument
     add("--settings", metavar="FILE", help="TOML settings file (default: microos.toml, if any)")
     add(
@@ -232,7 +262,6 @@ def parser() -> argparse.ArgumentParser:
         help=f"also log to FILE as ECS JSON, or `{NO_FILE}` to disable the log file (default: "
         f"{LOG_FILE} in the data directory)",
     )
-    return parser
 
 
 def _parse_http_address(text: str) -> Address:
@@ -305,73 +334,103 @@ def _run(
             except ValueError as error:
                 return report_error("microos-node", SettingsError([f"--service: {error}"]))
 
-    server = None
-    if http is not None:
-        try:
-            from microos.http._server import HttpServer
-
-            server = HttpServer(http)
-        except ImportError:
-            message = missing_extra("--http", "http")
-            return report_error("microos-node", SettingsError([message]))
-        except MicroosError as error:
-            return report_error("microos-node", error)
-
     def queues() -> tuple[QueueStatistics, ...]:
         log = stdout.sender
         return (QueueStatistics("log", log.queued, log.capacity, "drop_newest", log.dropped),)
 
-    failures: list[str] = []
+    async def on_open(node: Node) -> None:
+        node._kernel.telemetry.add_queues(queues)
+        for name, release in services:
+            if "://" not in release:
+                node.discovery.announce(name, version=release)
+        for name, url in databases:
+            try:
+                await node.db.serve(name, url)
+            except (ValueError, ImportError) as error:
+                raise SettingsError([f"--db {name}: {error}"]) from error
 
-    async def run_node() -> None:
-        """Run the node until it receives a signal, leaves the cluster or fails."""
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-            open_node = opener(external, (), settings, (), None, False, may_share=False)
-            async with open_node(same_loop_adapter) as node:
-                node._kernel.telemetry.add_queues(queues)
-                for name, release in services:
-                    if "://" not in release:
-                        node.discovery.announce(name, version=release)
-                for name, url in databases:
-                    try:
-                        await node.db.serve(name, url)
-                    except (ValueError, ImportError) as error:
-                        raise SettingsError([f"--db {name}: {error}"]) from error
-                # Keep the HTTP server running during the handover, so that liveness probes continue
-                # to succeed.
-                async with _serving_http(server, node), trio.open_nursery() as nursery:
-                    stopping = trio.Event()
-
-                    async def fail() -> None:
-                        failures.append(await node.wait_failed())
-                        log_node_event(record("error", "node.failed", {"reason": failures[0]}))
-                        stopping.set()
-
-                    async def leave() -> None:
-                        await node.wait_left()
-                        stopping.set()
-
-                    async def receive_signals() -> None:
-                        event = "node.leaving"
-                        async for number in signals:
-                            log_node_event(
-                                record("info", event, {"signal": signal.Signals(number).name})
-                            )
-                            if event == "node.aborting":
-                                node.abort_shutdown()
-                            event = "node.aborting"
-                            stopping.set()
-
-                    for task in (fail, leave, receive_signals):
-                        nursery.start_soon(task)
-                    await stopping.wait()
-                    await node._kernel.shutdown.stop()
-                    nursery.cancel_scope.cancel()
-
+    requests = StopRequests()
     try:
-        trio.run(run_node)
+        server = http_server(http)
+        with requests.from_signals():
+            open_node = opener(external, (), settings, (), None, False, may_share=False)
+            return trio.run(serve, open_node(same_loop_adapter), requests, server, on_open)
     except MicroosError as error:
         return report_error("microos-node", error)
+
+
+def http_server(address: Address | None) -> HttpServer | None:
+    """Return the server for `--http`, which binds its socket immediately."""
+    if address is None:
+        return None
+    try:
+        from microos.http._server import HttpServer
+    except ImportError as error:
+        raise SettingsError([missing_extra("--http", "http")]) from error
+    return HttpServer(address)
+
+
+async def serve(
+    manager: AbstractAsyncContextManager[Node],
+    requests: StopRequests,
+    server: HttpServer | None,
+    on_open: Callable[[Node], Awaitable[None]],
+    *,
+    cancels_open: bool = False,
+) -> int:
+    """Run a node until it is asked to stop, leaves the cluster or fails, and return the exit code.
+
+    Args:
+        cancels_open: Whether a request to stop interrupts the startup, in case a hook is stuck.
+    """
+    import trio
+
+    token, stopping, opening = trio.lowlevel.current_trio_token(), trio.Event(), trio.CancelScope()
+    opened: list[Node] = []
+    logged: set[str] = set()
+    failures: list[str] = []
+
+    def apply_requests() -> None:
+        for event, name in (("node.leaving", requests.stop), ("node.aborting", requests.abort)):
+            if name and event not in logged:
+                logged.add(event)
+                log_node_event(record("info", event, {"signal": name}))
+        if requests.stop:
+            stopping.set()
+            if cancels_open and not opened:
+                opening.cancel()
+        if requests.abort and opened:
+            opened[0].abort_shutdown()
+
+    def on_request() -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(apply_requests)
+
+    async def fail(node: Node) -> None:
+        failures.append(await node.wait_failed())
+        log_node_event(record("error", "node.failed", {"reason": failures[0]}))
+        stopping.set()
+
+    async def leave(node: Node) -> None:
+        await node.wait_left()
+        stopping.set()
+
+    requests.callbacks.append(on_request)
+    on_request()
+    with opening:
+        async with manager as node:
+            opened.append(node)
+            await on_open(node)
+            apply_requests()
+            # Keep the HTTP server running during the handover, so that liveness probes continue to
+            # succeed.
+            async with _serving_http(server, node), trio.open_nursery() as nursery:
+                nursery.start_soon(fail, node)
+                nursery.start_soon(leave, node)
+                await stopping.wait()
+                await node._coordinate_stop()
+                await node._kernel.shutdown.stop()
+                nursery.cancel_scope.cancel()
     if failures:
         return 1
     log_node_event(record("info", "node.left", {}))

@@ -9,6 +9,7 @@ from microos._cli.target import click, global_options
 
 SECTIONS = {
     "": {
+        "Application": "dev run",
         "Cluster": "overview status members doctor top console ring leave",
         "Service": "services health schema call route forget",
         "Data": "config kv db",

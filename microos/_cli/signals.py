@@ -1,9 +1,12 @@
-"""Temporary signal handlers."""
+"""Temporary signal handlers, and the signals that stop a node."""
 
+import os
 import signal
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @contextmanager
@@ -13,3 +16,40 @@ def signal_handlers(handlers: Mapping[int, Any]) -> Iterator[None]:
         for number, handler in handlers.items():
             stack.callback(signal.signal, number, signal.signal(number, handler))
         yield
+
+
+class StopRequests:
+    """Collects the requests to stop a node, whichever thread that node runs in.
+
+    Args:
+        aborts_on_repeat: Whether a second signal aborts the shutdown.
+    """
+
+    def __init__(self, *, aborts_on_repeat: bool = True) -> None:
+        self._aborts_on_repeat = aborts_on_repeat
+        self._pid = os.getpid()
+        self.stop = ""
+        """The name of the signal that requested the shutdown, if any."""
+        self.abort = ""
+        """The name of the signal that aborted the shutdown, if any."""
+        self.callbacks: list[Callable[[], None]] = []
+        """Called after each request, possibly from a signal handler."""
+
+    def add(self, number: int, *, aborts: bool = False) -> None:
+        name = signal.Signals(number).name
+        if aborts or (self.stop and self._aborts_on_repeat):
+            self.abort = name
+        self.stop = self.stop or name
+        for callback in self.callbacks:
+            callback()
+
+    def from_signals(self) -> AbstractContextManager[None]:
+        """Treat SIGTERM and SIGINT as requests for the duration of a block."""
+        return signal_handlers(dict.fromkeys(STOP_SIGNALS, self._on_signal))
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        if os.getpid() == self._pid:
+            self.add(number)
+        else:  # A forked child, such as a worker of a process pool, must remain killable.
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)

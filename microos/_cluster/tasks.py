@@ -19,11 +19,17 @@ class NodeTasks:
         """Lets other threads start work in the node's thread."""
         self._nursery: trio.Nursery | None = None
         self._on_start: list[Callable[[], Awaitable[None]]] | None = []
+        self._held: list[Callable[[], Awaitable[None]]] | None = None
 
     @property
     def has_started(self) -> bool:
         """Whether `spawn` may be called."""
         return self._nursery is not None
+
+    @property
+    def holds_application(self) -> bool:
+        """Whether the `on_serving` tasks are still waiting for the lifespan hooks."""
+        return self._held is not None
 
     def attach(self, nursery: trio.Nursery) -> None:
         """Run all tasks in `nursery` from now on."""
@@ -35,6 +41,22 @@ class NodeTasks:
             self.spawn(task)
         else:
             self._on_start.append(task)
+
+    def on_serving(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Like `on_start`, for a task that runs application code and may need its resources."""
+        if self._held is None:
+            self.on_start(task)
+        else:
+            self._held.append(task)
+
+    def hold_application(self) -> None:
+        """Postpone the `on_serving` tasks until `release_application` is called."""
+        self._held = []
+
+    def release_application(self) -> None:
+        tasks, self._held = self._held, None
+        for task in tasks or ():
+            self.spawn(task)
 
     def start_registered(self) -> None:
         tasks, self._on_start = self._on_start, None

@@ -29,6 +29,9 @@ NAME = "control.sock"
 LONGEST_ENTRY = "01234567-[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535"
 """The longest file name of a socket whose node advertises an IP address."""
 
+DEV_ADDRESS_FILE = Path(".microos", "address")
+"""The file, relative to a project's directory, that holds the address of `microos dev`."""
+
 
 class LocalSocket:
     """A node's Unix socket, whose files are removed by `close`.
@@ -87,8 +90,8 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
 
     Args:
         address: The address of one node, as shown by `microos members`. By default, all nodes are
-            listed, starting with the node on the default port and then any nodes whose data
-            directory is inside the working directory.
+            listed, starting with the current project's `microos dev`, the node on the default port,
+            and then any nodes whose data directory is inside the working directory.
     """
     if address:
         return [
@@ -102,7 +105,20 @@ def sockets(cluster: str, address: str = "") -> list[Path]:
         for path in directory.glob(_entry(cluster, "*"))
     ]
     port = DEFAULT_NODE[DEFAULT_NODE.index(":") :]
-    return sorted(found, key=lambda path: (not path.name.endswith(port), _depth(path), path.name))
+    dev = _entry(cluster, _dev_address())
+    return sorted(
+        found,
+        key=lambda path: (path.name != dev, not path.name.endswith(port), _depth(path), path.name),
+    )
+
+
+def _dev_address() -> str:
+    """Return the last address of `microos dev` in the project around the working directory."""
+    with suppress(OSError):
+        for directory in (Path.cwd(), *Path.cwd().parents):
+            with suppress(OSError, ValueError):
+                return (directory / DEV_ADDRESS_FILE).read_text()
+    return ""
 
 
 def _depth(path: Path) -> float:

@@ -237,6 +237,8 @@ class Node(Handle):
         self._has_left = trio.Event()
         self._http_address = ""
         """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
+        self._prepare_stop: Callable[[], Awaitable[None]] | None = None
+        """Coordinates the shutdown with the sibling workers, if there are any."""
         self._services = (*services, node_service(self))
 
         self._portal = kernel.tasks.portal
@@ -257,7 +259,7 @@ class Node(Handle):
             HandlerRunner(threads, self._for_threads),
             self._open_loop_path(adapter),
         )
-        self._host = ServiceHost(kernel, self.discovery, *runners, middleware)
+        self._host = ServiceHost(kernel, self.discovery, *runners, middleware, services)
         self._create_features(services, middleware, adapter)
 
         control = ControlConnections(self, runtime.clock, kernel.access)
@@ -368,8 +370,10 @@ class Node(Handle):
         size, bound = self._portal.waiting, limits.PORTAL_BATCH
         return (QueueStatistics("portal.requests", size, bound, "wait", 0),)
 
-    def _announce(self) -> None:
-        """Announce this node's services to the cluster. The node must already be started."""
+    async def _start_services(self) -> None:
+        """Start the lifespan hooks and announce the services. The node must already be started."""
+        if self._host.lifespans is not None:
+            await self._host.lifespans.start()
         for record in service_records(self._services):
             self.discovery.announce(
                 record.name,
@@ -757,6 +761,8 @@ class Node(Handle):
         deadline = clock.now() + timeout
         await self._kernel.readiness.wait_ready(timeout)
         has_consumers = any(service._durable_subscribers for service in self._services)
+        if self._kernel.tasks.holds_application:
+            has_consumers = False  # The caller is a lifespan hook, which the consumers wait for.
         with clock.timeout_at(deadline):
             if has_consumers:
                 await self.event._consumer_groups.wait_joined()
@@ -795,6 +801,11 @@ class Node(Handle):
         await self._kernel.shutdown.leave()
         if self._kernel.shutdown.error is not None:
             raise self._kernel.shutdown.error
+
+    async def _coordinate_stop(self) -> None:
+        prepare, self._prepare_stop = self._prepare_stop, None
+        if prepare is not None:
+            await prepare()
 
     def _record_exit(self, error: BaseException | None) -> None:
         self._kernel.members.health.record_exit(error)

@@ -126,6 +126,7 @@ def open(
             another application or another node in this process.
         RuntimeError: If the block isn't running under trio.
         TypeError: If one of `services` is not a `Service`.
+        Exception: Whatever a `Service.lifespan` hook raises during startup.
     """
     open_for = opener(services, seeds, settings, middleware, observe, client)
     return cast(AbstractAsyncContextManager[Node, None], open_for(same_loop_adapter))
@@ -256,6 +257,8 @@ async def _open_system(  # det: closed by its own `async with`
         # Some CLI commands need the Raft log, so only the member that owns the data directory
         # serves the control socket.
         has_socket = sharing is None or is_shared
+        # Lifespan hooks may use the cluster, so they start after the node has joined it.
+        has_hooks = any(service._resources for service in services)
         async with open_in_runtime(
             runtime,
             settings,
@@ -265,6 +268,7 @@ async def _open_system(  # det: closed by its own `async with`
             stop=True,
             has_socket=has_socket,
             key_store=key_store,
+            starts_services=not has_hooks,
         ) as node:
             # Avoid trio's system tasks, whose exceptions crash the whole run as internal errors.
             clock.spawn = node._kernel.tasks.spawn
@@ -285,6 +289,7 @@ async def _open_system(  # det: closed by its own `async with`
                 node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
             if sharing is not None:
                 await sharing.start(node._kernel)
+                node._prepare_stop = partial(sharing.prepare_stop, node._kernel)
             if settings.client:
                 await _connect(node, settings, must_connect=must_connect)
             elif sharing is not None and disk is None:
@@ -307,6 +312,8 @@ async def _open_system(  # det: closed by its own `async with`
             node._kernel.tasks.spawn(node.logs._levels.run)
             process = forks.process
             try:
+                if has_hooks:
+                    await node._start_services()
                 yield node
             finally:
                 if process != forks.process and node._for_application is node:
@@ -316,8 +323,7 @@ async def _open_system(  # det: closed by its own `async with`
                 current.unregister_node(node._for_application)
                 for exporter in node.trace._exporters:
                     exporter.stop()
-                if sharing is not None:
-                    await sharing.prepare_stop(node._kernel)
+                await node._coordinate_stop()
 
 
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:
@@ -455,6 +461,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     has_socket: bool = False,
     key_store: OpenKeyStore | None = None,
     role: str = "",
+    starts_services: bool = True,
 ) -> AsyncIterator[Node]:
     """Run a node in the given runtime until the block exits.
 
@@ -467,6 +474,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
             client nodes.
         key_store: Holds the credential that the clients on this machine share.
         role: The start of a generated node name. Defaults to the name of the first service.
+        starts_services: If false, the caller must call `Node._start_services`.
     """
 
     settings = settings._with_token()
@@ -510,8 +518,9 @@ async def open_in_runtime(  # det: closed by its own `async with`
             try:
                 await nursery_open.wait()
                 await kernel.start(tasks)
-                node._announce()
                 has_started = True
+                if starts_services:
+                    await node._start_services()
                 yield node
             except Exception as failure:
                 node._record_exit(failure)

@@ -23,6 +23,7 @@ from microos.service._serving import HandlerRunner, bind_checks, bind_leader_tas
 from microos.service._types import is_async
 
 if TYPE_CHECKING:
+    from microos._node.lifespans import Lifespans
     from microos.event._transient import MessageSubscriber
 
 
@@ -33,6 +34,7 @@ class ServiceHost:
         application: The runner for `async def` functions and middleware.
         threads: The runner for `def` functions.
         in_loop: The runner for calls that the application's event loop receives itself, if any.
+        services: The services whose lifespan hooks to run.
     """
 
     def __init__(
@@ -43,8 +45,14 @@ class ServiceHost:
         threads: HandlerRunner,
         in_loop: HandlerRunner | None,
         middleware: Sequence[Callable[..., Any]],
+        services: Sequence[Service],
     ) -> None:
         self._kernel = kernel
+        self.lifespans: Lifespans | None = None
+        if resources := [each for service in services for each in service._resources]:
+            from microos._node import lifespans  # Many applications have no hooks.
+
+            self.lifespans = lifespans.Lifespans(kernel, resources, application, threads)
         self._handlers: dict[str, Handler] = {}
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
@@ -87,6 +95,8 @@ class ServiceHost:
             for endpoint in service._endpoints.values():
                 if (name := endpoint.name) not in handlers:
                     continue
+                if self.lifespans is not None and not service._is_reserved:
+                    handlers[name] = self.lifespans.guard(name, handlers[name])
                 if endpoint.is_subscriber:
                     handlers[name] = self._traced_subscriber(name, handlers[name])
                 else:

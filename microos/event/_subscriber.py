@@ -271,7 +271,7 @@ class ConsumerGroups:
             self.kernel.tasks.on_start(self._watch)
         self.consumers.append(consumer)
         self.kernel.access.on_change.append(consumer.notify)
-        self.kernel.tasks.on_start(consumer.run)
+        self.kernel.tasks.on_serving(consumer.run)
         self.kernel.shutdown.leases.stopping.callbacks.append(consumer.stop)
 
 

@@ -15,6 +15,7 @@ service health to the other nodes.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal
 
@@ -110,12 +111,15 @@ class CheckRunner:
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
         """Schedule additional checks, deferring their first run until the node has started."""
-        tasks = self._kernel.tasks
-        start = tasks.spawn if tasks.has_started else tasks.on_start
         for each in checks:
             running = _RunningCheck(self._kernel, self._name, *each, self._announce)
             self._running.append(running)
-            start(running.repeat)
+            self._kernel.tasks.on_serving(partial(self._repeat_until_stopping, running))
+
+    async def _repeat_until_stopping(self, running: _RunningCheck) -> None:
+        # A check must not outlive the resources that it probes, which are released after the drain.
+        with self._kernel.shutdown.leases.stopping.cancels():
+            await running.repeat()
 
     def results(self) -> list[CheckResult]:
         """Return the latest result of each check."""

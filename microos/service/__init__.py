@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from microos.rpc.metadata import Metadata
     from microos.service._current import Call, current_call
     from microos.service._remote import Caller, Remote, RemoteStream, remote
+    from microos.service._lifespan import Resource
     from microos.service._service import Service
     from microos.service._serving import HandlerCall
     from microos.service._stream import Stream
@@ -19,6 +20,7 @@ __all__ = [
     "Metadata",
     "Remote",
     "RemoteStream",
+    "Resource",
     "Service",
     "Stream",
     "current_call",

@@ -77,6 +77,12 @@ _call: ContextVar["call_context | None"] = ContextVar("current_call", default=No
 _node: ContextVar[Any] = ContextVar("current_node", default=None)
 
 
+hosting_node = _node.get
+"""Return the node that is running the current handler or hook, or None."""
+
+set_hosting_node = _node.set
+
+
 def current_call() -> Call:
     """Return the `Call` that the running handler is serving.
 

@@ -20,11 +20,11 @@ Each decorator returns the original function, so tests can call it directly. An 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from inspect import isasyncgenfunction, isgeneratorfunction, signature
 from numbers import Real
 from types import MappingProxyType
-from typing import Any, TypeVar, get_origin, overload
+from typing import TYPE_CHECKING, Any, TypeVar, get_origin, overload
 
 import msgspec
 
@@ -50,6 +50,12 @@ from microos.service._protection import RateLimit
 from microos.service._remote import DECLARATION
 from microos.service._types import is_async
 from microos.sync._leader_task import LeaderTask
+
+if TYPE_CHECKING:
+    from microos.service._lifespan import Resource
+
+V = TypeVar("V")
+"""The value that a lifespan hook yields."""
 
 H = TypeVar("H", bound=Callable[..., Any])
 """An RPC handler."""
@@ -187,6 +193,7 @@ class Service:
         """The durable subscriptions, keyed by function name."""
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
+        self._resources: list[Resource[Any]] = []
         self._address = Address("", 0)
         """The address of an external service. If empty, the node's own address is announced."""
 
@@ -240,11 +247,16 @@ class Service:
 
     @property
     def _uses_threads(self) -> bool:
-        """Whether any handler, health check or leader task needs a worker thread."""
+        """Whether any of the service's functions needs a worker thread."""
+        return not all(map(is_async, self._functions))
+
+    @property
+    def _functions(self) -> list[Callable[..., Any]]:
+        """The handlers, health checks, leader tasks and lifespan hooks declared so far."""
         functions = [endpoint.handler for endpoint in self._endpoints.values()]
         functions += [check.function for check in self._checks.values()]
         functions += [task.function for task in self._leader_tasks.values()]
-        return not all(map(is_async, functions))
+        return functions + [resource._function for resource in self._resources]
 
     @overload
     def rpc(self, handler: H, /) -> H: ...
@@ -691,6 +703,61 @@ class Service:
             )
         self._leader_tasks[name] = LeaderTask(self.name, name, function)
         return function
+
+    def lifespan(self, function: Callable[[], AsyncIterator[V] | Iterator[V]]) -> Resource[V]:
+        """Declare a startup and shutdown hook, which can provide a resource to the handlers.
+
+        `open` runs the function up to its `yield` before it announces the node's services or runs
+        any of their other functions. The rest runs at shutdown, once the node has drained. Hooks
+        start in the order of declaration and finish in reverse order, and they can use
+        `current_node()` in both phases.
+
+        If a hook raises before its `yield`, the hooks that have started are finished and `open`
+        raises that exception. An aborted shutdown cancels the hook at its `yield`, so use `with` or
+        `finally` for cleanup that must always run.
+
+        Args:
+            function: A generator function without parameters that yields once. A `def` function
+                runs in a thread of its own.
+
+        Returns:
+            A `Resource`, whose `get()` returns the yielded value.
+
+        Raises:
+            TypeError: If `function` isn't a generator function, or has parameters.
+
+        Example:
+            >>> stock = microos.Service("stock")
+            >>> @stock.lifespan
+            ... async def shelves():
+            ...     print("opening")
+            ...     yield {"book": 5}
+            ...     print("closing")
+            >>> @stock.rpc
+            ... async def count(item: str) -> int:
+            ...     return shelves.get()[item]
+            >>> async with microos.aio.open(stock) as node:
+            ...     print(await node.call(count, "book"))
+            opening
+            5
+            closing
+        """
+        from microos.service._lifespan import Resource  # Many applications have no hooks.
+
+        name = f"{self.name}.{getattr(function, '__name__', function)}"
+        if not (isgeneratorfunction(function) or isasyncgenfunction(function)):
+            raise TypeError(
+                f"the lifespan hook {name} must be a generator function; put `yield` between its "
+                "startup and shutdown code, and don't decorate it with `contextmanager`"
+            )
+        if signature(function).parameters:
+            raise TypeError(
+                f"the lifespan hook {name} must not take any parameters; call "
+                "microos.current_node() to get the node"
+            )
+        resource = Resource[V](self.name, function)
+        self._resources.append(resource)
+        return resource
 
     def _declare(self, endpoint: Endpoint) -> Callable[..., Any]:
         handler = endpoint.handler

@@ -97,7 +97,7 @@ class LeaderTasks:
         self._stopping.callbacks.append(self._stop)
         for task, run in tasks:
             campaign = partial(self._campaign, task, run)
-            kernel.tasks.on_start(campaign)
+            kernel.tasks.on_serving(campaign)
 
     def _stop(self) -> None:
         """Make `lease.check()` raise, which is the only way to stop a task running in a thread."""

@@ -19,7 +19,7 @@ import pytest
 
 from microos._admin.parameters import parse_time
 from microos._admin.registry import operations
-from microos._cli import daemon, logs, recover
+from microos._cli import RUNNERS, daemon, logs, recover
 from microos._cli.commands import cli, run
 from microos._cli.derived import LOCAL_COMMANDS
 from microos._cli.groups import summary_of
@@ -162,7 +162,7 @@ def test_global_options_work_in_every_position(words: str) -> None:
         assert caught.value.args == (CommandTarget("10.0.0.1:1", "shop", 60.0, as_json=True),)
 
 
-@pytest.mark.parametrize("words", sorted(LOCAL_COMMANDS))
+@pytest.mark.parametrize("words", sorted(LOCAL_COMMANDS.keys() - RUNNERS.keys()))
 def test_commands_without_a_node_tolerate_global_options(words: str) -> None:
     line = ["--node", "10.0.0.1:1", "--json", words, *required_arguments(words), "--timeout", "1s"]
 

@@ -3,6 +3,7 @@
     reject new calls and announce the shutdown
     application code exits (`leases.py`)      ┐ concurrently   shutdown.grace_period
     data moves to other nodes (`handover.py`) ┘                while it makes progress
+    lifespan hooks finish (`on_drained`)
     features clean up (`on_leave`); any late writes are handed over too
     leadership and, if necessary, the Raft vote move         `vote_handover.py`
     gossip announces the departure, and all links close
@@ -65,6 +66,7 @@ class ShutdownSequence:
         self._probe = probe
         self._vote = VoteHandover(local, members, log, probe)
         self._on_stop: list[Callable[[float], Awaitable[None]]] = []
+        self._on_drained: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
         self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
         self._is_acknowledged = False
@@ -87,6 +89,10 @@ class ShutdownSequence:
         clock, and must return soon after that deadline. Aborting the shutdown cancels the tasks.
         """
         self._on_stop.append(task)
+
+    def on_drained(self, task: Callable[[float], Awaitable[None]]) -> None:
+        """Run `task` with the grace period's deadline, once the `on_stop` tasks have returned."""
+        self._on_drained.append(task)
 
     def on_leave(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a short cleanup `task` after the `on_stop` tasks, while the node is still a member.
@@ -226,6 +232,8 @@ class ShutdownSequence:
             nursery.start_soon(self.leases.shut_down, deadline, self._transport.paths.drain)
             for stop in self._on_stop:
                 nursery.start_soon(stop, deadline)
+        for finish in self._on_drained:
+            await finish(deadline)
         with self._clock.timeout_at(self._clock.now() + CLEANUP_TIMEOUT):
             for clean_up in self._on_leave:
                 await clean_up()

@@ -1,0 +1,457 @@
+"""`microos dev`, which runs a project's services and web applications, and reloads them.
+
+    supervisor ─┬─ cluster    the data directory, the only vote and the console; never reloaded
+                ├─ services   one process each ┐ members that hold no data, so that restarting
+                └─ apps       uvicorn workers  ┘ all of them at once loses nothing
+
+A process imports its code immediately, but starts only once the cluster is ready and the previous
+generation has exited. The supervisor owns the applications' sockets, so requests that arrive during
+a reload wait for the new code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+import tomllib
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from importlib.util import cache_from_source, find_spec
+from inspect import iscoroutinefunction, isfunction
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Annotated, Any
+
+import msgspec
+
+from microos._base.extras import missing_extra
+from microos._base.types import Address
+from microos._cli.exits import USAGE, report_error
+from microos._cli.importing import TargetImportError, import_target, split_target
+from microos._cli.run import WORKERS_MAX, ServiceProcess
+from microos._cli.signals import STOP_SIGNALS, signal_handlers
+from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
+from microos._net.local import DEV_ADDRESS_FILE
+from microos.errors import MicroosError, SettingsError, UnavailableError
+from microos.log._formats import NODE_LOGGER
+from microos.log._output import setup
+from microos.settings import Settings
+
+PROGRAM = "microos dev"
+HOST = "127.0.0.1"
+CONSOLE_PORT = 7980
+
+GRACE_PERIOD = 0.5
+"""The default `shutdown.grace_period`, in seconds, because nobody wants to wait for a reload."""
+
+STOP_TIMEOUT = 1.2
+"""Seconds after Ctrl-C at which services and applications are killed. They hold no data."""
+
+RELOAD_TIMEOUT = 3.0
+"""Seconds after which a reload kills the processes that it replaces."""
+
+CONFIG_FILES = ("pyproject.toml", "microos.toml")
+
+COLORS = (36, 32, 35, 34, 33)
+
+EXAMPLES = """\
+pyproject.toml:
+  [tool.microos.dev]
+  services = ["shop.orders:service", "shop.stock:service"]
+  apps = [{ app = "shop.gateway:app", port = 8000, workers = 2 }]
+
+The data is kept in .microos, next to pyproject.toml. To start afresh, delete
+that directory. Other microos commands in the project use this cluster.
+"""
+
+Port = Annotated[int, msgspec.Meta(ge=0, le=65_535)]
+
+
+class DevApp(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An entry of `apps` in `[tool.microos.dev]`."""
+
+    app: str
+    port: Port = 8000
+    workers: Annotated[int, msgspec.Meta(ge=1, le=WORKERS_MAX)] = 1
+
+
+class DevProject(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `[tool.microos.dev]` table."""
+
+    services: tuple[str, ...] = ()
+    apps: tuple[DevApp, ...] = ()
+
+
+def parser() -> argparse.ArgumentParser:
+    """Return the argument parser of `microos dev`."""
+    parser = argparse.ArgumentParser(
+        prog=PROGRAM,
+        description="Run the services and web applications in pyproject.toml, with live reload.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "--console-port",
+        metavar="PORT",
+        type=int,
+        help=f"port of the web console (default: {CONSOLE_PORT} if it is free)",
+    )
+    parser.add_argument("--no-reload", action="store_true", help="don't watch for changes")
+    return parser
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run `microos dev` and return its exit code."""
+    options = parser().parse_args(arguments)
+    try:
+        if not 0 <= (options.console_port or 0) <= 65_535:
+            raise SettingsError(["--console-port: expected a port between 0 and 65535"])
+        required = {"uvicorn": "http"} | ({} if options.no_reload else {"watchfiles": "dev"})
+        if extras := [extra for module, extra in required.items() if not find_spec(module)]:
+            raise SettingsError([missing_extra("this command", extra) for extra in extras])
+        os.chdir(find_project(Path.cwd()))
+        read_project()  # Report mistakes before anything is set up.
+        supervisor = _DevSupervisor(options.console_port)
+    except MicroosError as error:
+        return report_error(PROGRAM, error)
+    if options.no_reload:
+        return supervisor.run()
+    stop = threading.Event()
+    watcher = threading.Thread(target=supervisor.watch, args=(stop,), name="microos-watch")
+    watcher.start()
+    try:
+        return supervisor.run()
+    finally:
+        stop.set()
+        watcher.join()
+
+
+def find_project(start: Path) -> Path:
+    """Return the nearest directory whose `pyproject.toml` configures `microos dev`."""
+    for directory in (start, *start.parents):
+        if _read_table(directory / "pyproject.toml") is not None:
+            return directory
+    raise SettingsError(
+        [
+            f"no pyproject.toml in or above {start} has a [tool.microos.dev] table; add one, with "
+            'a line such as services = ["shop.orders:service"]'
+        ]
+    )
+
+
+def _read_table(path: Path) -> Any:
+    try:
+        return tomllib.loads(path.read_text("utf-8"))["tool"]["microos"]["dev"]
+    except (FileNotFoundError, KeyError, TypeError):
+        return None
+    except (OSError, ValueError) as error:
+        raise SettingsError([f"cannot read {path}: {error}"]) from error
+
+
+def read_project() -> DevProject:
+    """Return the validated configuration of the project in the working directory."""
+    where = "[tool.microos.dev] in pyproject.toml"
+    try:
+        project = msgspec.convert(_read_table(Path("pyproject.toml")) or {}, DevProject)
+    except msgspec.ValidationError as error:
+        raise SettingsError([f"{where}: {error}; see `microos dev --help`"]) from error
+    if not (project.services or project.apps):
+        raise SettingsError([f"{where} lists no services or apps; see `microos dev --help`"])
+    for target in (*project.services, *(each.app for each in project.apps)):
+        split_target(target)
+    ports = [each.port for each in project.apps if each.port]
+    if len(set(ports)) < len(ports):
+        raise SettingsError([f"{where}: several apps have the same port; give each its own"])
+    return project
+
+
+def _free_port(preferred: int) -> int:
+    """Return `preferred` if it is free for both TCP and UDP, and otherwise a port that is."""
+    for port in (preferred, *[0] * 20):
+        with (
+            suppress(OSError, OverflowError),
+            socket.create_server((HOST, port)) as tcp,
+            socket.socket(type=socket.SOCK_DGRAM) as udp,
+        ):
+            udp.bind(tcp.getsockname())
+            return int(udp.getsockname()[1])
+    raise UnavailableError(f"cannot find a free port on {HOST}; stop some other servers")
+
+
+def _start_logging() -> None:
+    setup()
+    # Otherwise, every process would report every other process that joins or leaves.
+    for name in (NODE_LOGGER, "uvicorn.error"):
+        logging.getLogger(name).setLevel(logging.WARNING)
+
+
+def _serve_node(process: ServiceProcess, link: WorkerLink) -> int:
+    link.on_orphaned = exit_soon
+    return process(link)
+
+
+def _is_app(found: Any) -> bool:
+    return callable(found) and not isinstance(found, type)
+
+
+def _serve_app(target: str, listener: socket.socket, link: WorkerLink) -> int:
+    """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
+    import uvicorn  # Only these workers need it.
+
+    link.on_orphaned = exit_soon
+    listener.set_inheritable(False)
+    _start_logging()
+    event = "ready"
+    try:
+        app = import_target(target, "an ASGI or WSGI application", _is_app)
+    except (SettingsError, TargetImportError) as error:
+        reason = "".join(error.errors) + "\n" if isinstance(error, SettingsError) else str(error)
+        sys.stderr.write(reason)
+        app, event = partial(_respond_with_error, reason.encode(errors="replace")), "broken"
+
+    class Server(uvicorn.Server):
+        async def main_loop(self) -> None:
+            link.report(event)
+            await super().main_loop()
+
+    is_asgi = iscoroutinefunction(app if isfunction(app) else app.__call__)
+    server = Server(
+        uvicorn.Config(
+            app,
+            interface="asgi3" if is_asgi else "wsgi",
+            log_config=None,
+            timeout_graceful_shutdown=GRACE_PERIOD,  # type: ignore[arg-type]
+        )
+    )
+    link.report("imported")
+    link.may_start.wait()
+    # uvicorn raises the signal again when it returns, which would kill a `blocking.lazy` node.
+    with signal_handlers(dict.fromkeys(STOP_SIGNALS, server.handle_exit)):
+        server.run([listener])
+    return 0 if server.started else 1
+
+
+def _respond_with_error(body: bytes, environment: Any, start_response: Any) -> list[bytes]:
+    start_response("500 Internal Server Error", [("Content-Type", "text/plain; charset=utf-8")])
+    return [body]
+
+
+class _DevSupervisor(Supervisor):
+    """Runs the cluster's process and one generation of the project's processes after another."""
+
+    captures_output = True
+
+    def __init__(self, console_port: int | None) -> None:
+        self._started_at = time.monotonic()
+        self._has_colors = os.isatty(1) and not os.environ.get("NO_COLOR")
+        self._listeners: dict[object, socket.socket] = {}
+        self._urls: dict[str, str] = {}
+        self._changes = SimpleQueue[set[str]]()
+        self._waiting: list[Worker] = []
+        """The workers that have imported their code, and wait for permission to start."""
+        self._current: list[Worker] = []
+        self._is_announced = self._has_cluster = False
+        port = 0
+        with suppress(OSError, ValueError):
+            port = int(DEV_ADDRESS_FILE.read_text().rpartition(":")[2])
+        self._address = f"{HOST}:{_free_port(port)}"
+        self._console = Address(
+            HOST, console_port or _free_port(CONSOLE_PORT * (console_port != 0))
+        )
+        self._set_environment()
+        settings = Settings.load(
+            name="dev",
+            bind=self._address,
+            seeds=(),
+            bootstrap="solo",
+            data_dir=DEV_ADDRESS_FILE.parent / "data",
+            raft={"observer": False, "voters": 1},
+            ring={"participate": True},
+        )
+        process = ServiceProcess((), settings, _start_logging, http=self._console)
+        self._cluster = Worker("cluster", partial(_serve_node, process))
+        super().__init__([self._cluster])
+        self._replace(self._new_workers())
+
+    def _set_environment(self) -> None:
+        """Make the project's nodes join this cluster, whatever `microos.toml` says."""
+        overrides = {
+            **dict.fromkeys(("NAME", "ADVERTISE", "DATA_DIR", "JOIN_TOKEN"), ""),
+            **dict.fromkeys(("CLIENT", "LEAVE_ON_STOP", "RING__PARTICIPATE"), "false"),
+            **dict.fromkeys(("SEEDS", "NODE"), self._address),
+            "BIND": f"{HOST}:0",
+            "BOOTSTRAP": "join",
+            "BOOTSTRAP_EXPECT": "0",
+            "PRESET": "local",
+            "RAFT__OBSERVER": "true",
+        }
+        os.environ.update({f"MICROOS_{name}": value for name, value in overrides.items()})
+        os.environ.setdefault("MICROOS_CLUSTER", "local")  # The other commands' default.
+        os.environ.setdefault("MICROOS_SHUTDOWN__GRACE_PERIOD", str(GRACE_PERIOD))
+        os.environ["PYTHONUNBUFFERED"] = "1"
+        if Path("src").is_dir():
+            sys.path.append(str(Path("src").absolute()))  # Spawned processes inherit the path.
+
+    def _new_workers(self) -> list[Worker]:
+        """Read the configuration, and return the workers that it describes."""
+        project, settings = read_project(), Settings.load()
+        workers, listeners, urls = [], {}, {}
+        for target in project.services:
+            process = ServiceProcess([target], settings, _start_logging)
+            workers.append(Worker(_label(target), partial(_serve_node, process)))
+        for each in project.apps:
+            key, name = each.port or each.app, _label(each.app)
+            listener = listeners[key] = self._listeners.get(key) or _listen(each)
+            urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
+            names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
+            workers += (Worker(name, partial(_serve_app, each.app, listener)) for name in names)
+        for key in self._listeners.keys() - listeners.keys():
+            self._listeners[key].close()
+        self._listeners, self._urls = listeners, urls
+        return workers
+
+    def _replace(self, workers: list[Worker]) -> None:
+        for worker in self._current:
+            worker.stop(timeout=RELOAD_TIMEOUT)
+        self.workers = [*(w for w in self.workers if w.process or w is self._cluster), *workers]
+        self._current, self._is_announced = workers, False
+
+    def watch(self, stop: threading.Event) -> None:
+        """Report changed files until `stop` is set. This method runs in a thread of its own."""
+        import watchfiles  # Imported here, so that it doesn't delay the workers.
+
+        root = Path.cwd()
+
+        def is_relevant(change: object, name: str) -> bool:
+            path = Path(os.path.relpath(name, root))
+            # Editors' lock files and virtual environments are hidden or contain `site-packages`.
+            is_ignored = any(part[0] == "." or part == "site-packages" for part in path.parts)
+            return not is_ignored and (path.suffix == ".py" or str(path) in CONFIG_FILES)
+
+        try:
+            for changes in watchfiles.watch(
+                root, watch_filter=is_relevant, stop_event=stop, ignore_permission_denied=True
+            ):
+                self._changes.put({os.path.relpath(name, root) for _, name in changes})
+                self.wake()
+        except Exception as error:
+            self._say(f"cannot watch for changes: {error}; set WATCHFILES_FORCE_POLLING=true")
+
+    def _reload(self, paths: set[str]) -> None:
+        more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
+        self._say(f"{min(paths)}{more} changed; reloading")
+        for path in paths:
+            # Python would reuse the bytecode if the size and the time in seconds are unchanged.
+            with suppress(OSError):
+                Path(cache_from_source(path)).unlink()
+        self._started_at = time.monotonic()
+        try:
+            self._replace(self._new_workers())
+        except MicroosError as error:
+            self._say(f"not reloaded: {error}")
+
+    def on_turn(self) -> None:
+        paths: set[str] = set()
+        while not self._changes.empty():
+            paths |= self._changes.get()
+        others = [each for each in self.workers if each.process and each is not self._cluster]
+        if self.is_stopping:
+            if not others and not self._cluster.is_stopping:
+                self._cluster.stop()
+        elif paths:
+            self._reload(paths)
+        elif self._cluster.is_ready and not any(each.is_stopping for each in others):
+            while self._waiting:
+                self._waiting.pop().send("start")
+            if not self._is_announced and all(each.is_ready for each in self._current):
+                self._is_announced = True
+                self._say(f"ready in {time.monotonic() - self._started_at:.1f} s")
+
+    def on_signal(self, number: int) -> None:
+        if self.is_stopping:
+            for worker in self.workers:
+                worker.stop(timeout=0.0)
+        else:
+            self._say("stopping")
+            self._stop()
+
+    def _stop(self) -> None:
+        self.is_stopping = True
+        for worker in self.workers:
+            if worker is not self._cluster or worker.process is None:
+                worker.stop(timeout=STOP_TIMEOUT)
+
+    def on_report(self, worker: Worker, event: str, detail: str) -> None:
+        if event == "imported" and worker is self._cluster:
+            worker.send("start")
+        elif event == "imported":
+            self._waiting.append(worker)
+        elif event == "broken":
+            self._say(f"{worker.name} failed to start; waiting for a change")
+        elif event == "ready" and worker is self._cluster and not self._has_cluster:
+            self._has_cluster = True
+            with suppress(OSError):
+                DEV_ADDRESS_FILE.write_text(self._address)
+                DEV_ADDRESS_FILE.with_name(".gitignore").write_text("*\n")
+            self._say(f"cluster: MICROOS_NODE={self._address}")
+            self._say(f"console: http://{self._console}/#token={detail}")
+            for name, url in self._urls.items():
+                self._say(f"{name}: {url}")
+
+    def on_exit(self, worker: Worker, code: int) -> None:
+        if worker in self._waiting:
+            self._waiting.remove(worker)
+        if self.is_stopping or worker.is_stopping:
+            if code == -9:
+                self._say(f"{worker.name} did not stop in time and was killed")
+        elif worker is self._cluster and not self._has_cluster:
+            self._say(f"the cluster failed to start; is another `{PROGRAM}` running here?")
+            self.exit_code = max(code, 1)
+            self._stop()
+        elif code == USAGE and worker is not self._cluster:
+            self._say(f"{worker.name} failed to start; waiting for a change")
+        else:
+            self._is_announced, self._started_at = False, time.monotonic()
+            reason, delay = describe_exit(code), worker.restart()
+            self._say(f"{worker.name} ended with {reason}; restarting in {delay:g} s")
+
+    def on_line(self, worker: Worker, line: bytes) -> None:
+        self._print(worker.name, line)
+
+    def _say(self, text: str) -> None:
+        self._print("dev", text.encode(errors="replace"))
+
+    def _print(self, name: str, line: bytes) -> None:
+        names = [worker.name for worker in (self._cluster, *self._current)]
+        prefix = f"{name:<{max(map(len, names))}} |"
+        if self._has_colors:
+            color = COLORS[names.index(name) % len(COLORS)] if name in names else 1
+            prefix = f"\x1b[{color}m{prefix}\x1b[0m"
+        data = b"%s %s\n" % (prefix.encode(), line)
+        with suppress(OSError):  # The workers must still be stopped if the terminal has closed.
+            while data:
+                data = data[os.write(1, data) :]
+
+
+def _label(target: str) -> str:
+    """Return the prefix of a target's output, such as `orders` for `shop.orders:service`."""
+    generic = ("service", "app", "application", "main", "asgi", "wsgi")
+    names = target.replace(":", ".").split(".")
+    return next((name for name in reversed(names) if name not in generic), names[0])
+
+
+def _listen(app: DevApp) -> socket.socket:
+    try:
+        return socket.create_server((HOST, app.port), backlog=1024)
+    except OSError as error:
+        raise UnavailableError(
+            f"cannot listen on {HOST}:{app.port} for {app.app}: {os.strerror(error.errno or 0)}; "
+            "stop the process that uses this port, or change `port` in pyproject.toml",
+            reason="bind",
+        ) from error

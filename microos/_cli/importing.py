@@ -1,0 +1,73 @@
+"""Imports the objects that `microos run` and `microos dev` name as `MODULE:ATTRIBUTE`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+from microos.errors import SettingsError
+
+
+class TargetImportError(Exception):
+    """A target's module raised an exception. The message is the traceback."""
+
+
+def split_target(target: str) -> tuple[str, str]:
+    """Return the module and the attribute that a target names.
+
+    Raises:
+        SettingsError: If the target is malformed.
+    """
+    module, _, attribute = target.partition(":")
+    dotted = module.removesuffix(".py").removeprefix("./").replace("/", ".")
+    names = [*module.split("."), *attribute.split(".")]
+    if module != dotted or not all(name.isidentifier() for name in names):
+        is_plausible = all(name.isidentifier() for name in dotted.split("."))
+        example = f"{dotted if is_plausible else 'shop.orders'}:{attribute or 'service'}"
+        raise SettingsError([f"{target}: expected MODULE:ATTRIBUTE, such as {example}"])
+    return module, attribute
+
+
+def import_target(target: str, kind: str, is_valid: Callable[[Any], bool]) -> Any:
+    """Import a target, looking in the working directory first.
+
+    Args:
+        kind: What the target must be, for error messages.
+
+    Raises:
+        SettingsError: If the target doesn't exist or isn't valid.
+        TargetImportError: If its module raised an exception.
+    """
+    name, attribute = split_target(target)
+    if (directory := os.getcwd()) not in sys.path:
+        sys.path.insert(0, directory)
+    try:
+        found = module = import_module(name)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
+            problem = f"there is no module named {error.name!r} in {directory} or on Python's path"
+            remedy = "check the spelling, change the directory, or install the package"
+            raise SettingsError([f"{target}: {problem}; {remedy}"]) from None
+        explained = traceback.TracebackException.from_exception(error)
+        explained.stack[:] = [
+            frame
+            for frame in explained.stack
+            if frame.filename != __file__ and "importlib" not in frame.filename
+        ]
+        raise TargetImportError(f"cannot import {name}:\n{''.join(explained.format())}") from None
+    problem = ""
+    try:
+        for part in attribute.split("."):
+            found = getattr(found, part)
+    except AttributeError:
+        problem = f"module {name} has no attribute {attribute!r}"
+    if not problem and is_valid(found):
+        return found
+    problem = problem or f"expected {kind}, got {type(found).__name__}"
+    choices = [f"{name}:{key}" for key, value in vars(module).items() if is_valid(value)]
+    remedy = f"did you mean {' or '.join(choices)}?" if choices else f"define {kind} in {name}"
+    raise SettingsError([f"{target}: {problem}; {remedy}"])

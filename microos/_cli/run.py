@@ -1,0 +1,314 @@
+"""`microos run`, which serves an application's services until it is stopped.
+
+The options, the logging and the node's main loop are those of `microos-node` (`daemon.py`). That
+loop runs in the node's thread for every front end, so a blocked event loop can't delay a drain.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+import threading
+import traceback
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import partial
+from inspect import unwrap
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from microos._base.types import Address
+from microos._cli import daemon
+from microos._cli.exits import INTERRUPTED, USAGE, report_error
+from microos._cli.importing import TargetImportError, import_target, split_target
+from microos._cli.signals import STOP_SIGNALS, StopRequests
+from microos._cli.supervisor import (
+    EXIT_TIMEOUT,
+    Supervisor,
+    Worker,
+    WorkerLink,
+    describe_exit,
+    exit_soon,
+)
+from microos._telemetry.log_record import record
+from microos.errors import MicroosError, SettingsError
+from microos.log._output import log_node_event, uninstall
+from microos.settings import Settings
+
+if TYPE_CHECKING:
+    from microos._node.node import AdapterFactory, Node
+    from microos.service._service import Service
+
+PROGRAM = "microos run"
+
+WORKERS_MAX = 256
+
+EXAMPLES = """\
+examples:
+  microos run shop.orders:service
+  microos run shop.orders:service shop.stock:service --data-dir data
+  microos run shop.orders:service --client --join 10.0.0.1:7946 --workers 4
+
+On SIGTERM or SIGINT the node finishes its calls, hands its data over and exits.
+A second signal aborts the shutdown.
+
+exit codes:
+  0  clean shutdown
+  1  failed startup, incomplete handover, or any other error
+  2  invalid usage or settings, or a module that can't be imported
+  3  address already in use, or no cluster found
+"""
+
+
+def parser() -> argparse.ArgumentParser:
+    """Return the argument parser of `microos run`."""
+    parser = argparse.ArgumentParser(
+        prog=PROGRAM,
+        usage="%(prog)s MODULE:SERVICE... [OPTIONS]",
+        description="Serve your services until the process is stopped.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument_group("application options").add_argument
+    add(
+        "targets",
+        metavar="MODULE:SERVICE",
+        nargs="+",
+        help="a `microos.Service` to import, such as shop.orders:service",
+    )
+    add(
+        "--workers",
+        metavar="N",
+        type=_parse_workers,
+        help="run N worker processes, and restart those that exit (default: serve in this process)",
+    )
+    add("--client", action="store_const", const=True, help="store no data and never vote")
+    add(
+        "--front-end",
+        choices=("asyncio", "threads", "trio"),
+        help="how to run the handlers (default: threads if none is `async def`, trio if their "
+        "modules import trio but not asyncio, and otherwise asyncio)",
+    )
+    add(
+        "--middleware",
+        metavar="MODULE:FUNCTION",
+        action="append",
+        default=[],
+        help="wrap calls and handlers in this middleware, outermost first (repeatable)",
+    )
+    daemon.add_http_option(add)
+    daemon.add_node_options(parser, port="a free port")
+    return parser
+
+
+def _parse_workers(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= WORKERS_MAX):
+        raise argparse.ArgumentTypeError(f"expected 1 to {WORKERS_MAX} workers, got {text!r}")
+    return int(text)
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run `microos run` and return its exit code."""
+    options = parser().parse_intermixed_args(arguments)
+    try:
+        for target in (*options.targets, *options.middleware):
+            split_target(target)
+        settings = Settings.load(options.settings, **daemon._settings_from(options))
+    except MicroosError as error:
+        return report_error(PROGRAM, error)
+    if options.print_settings:
+        return daemon.print_settings(PROGRAM, settings)
+    logs = partial(daemon.start_logging, settings, as_json=options.json_log, level=logging.INFO)
+    process = ServiceProcess(
+        options.targets,
+        settings,
+        partial(logs, options.log_file),
+        options.front_end,
+        options.middleware,
+        options.http,
+    )
+    if options.workers is None:
+        return process(None)
+    logs(daemon.NO_FILE)
+    try:
+        # Only one process can listen on the HTTP port.
+        processes = [process, *[replace(process, http=None)] * (options.workers - 1)]
+        return _WorkerPool([Worker(str(n), each) for n, each in enumerate(processes, 1)]).run()
+    finally:
+        uninstall()
+
+
+@dataclass(frozen=True)
+class ServiceProcess:
+    """The main function of a process that imports services and serves them."""
+
+    targets: Sequence[str]
+    settings: Settings
+    start_logging: Callable[[], object]
+    front_end: str | None = None
+    middleware: Sequence[str] = ()
+    http: Address | None = None
+
+    def __call__(self, link: WorkerLink | None) -> int:
+        self.start_logging()
+        try:
+            return self._serve(link)
+        except TargetImportError as error:
+            sys.stderr.write(f"{PROGRAM}: {error}")
+            return USAGE
+        except KeyboardInterrupt:
+            return INTERRUPTED
+        except Exception as error:
+            if isinstance(error, MicroosError) and not hasattr(error, "__notes__"):
+                return report_error(PROGRAM, error)
+            traceback.print_exception(error)
+            return 1
+        finally:
+            uninstall()
+
+    def _serve(self, link: WorkerLink | None) -> int:
+        # Imported here because a supervisor needs neither trio nor the node.
+        import trio
+
+        from microos._node.node import same_loop_adapter
+        from microos._node.open import opener
+        from microos.service._service import Service
+
+        services = [
+            import_target(target, "a microos.Service", lambda found: isinstance(found, Service))
+            for target in self.targets
+        ]
+        names = [service.name for service in services]
+        if duplicate := next((name for name in names if names.count(name) > 1), None):
+            raise SettingsError([f"the service {duplicate!r} is listed twice; list it only once"])
+        middleware = [import_target(target, "a function", callable) for target in self.middleware]
+        front_end = self.front_end or choose_front_end(services, middleware)
+        open_node = opener(services, (), self.settings, middleware, None, False)
+        server = daemon.http_server(self.http)
+        requests = StopRequests() if link is None else link.requests
+        requests.callbacks.append(lambda: exit_soon() if requests.abort else None)
+
+        async def on_open(node: Node) -> None:
+            async def report_ready() -> None:
+                await node.wait_ready()
+                if names:
+                    fields = {"services": ",".join(names), "front_end": front_end}
+                    log_node_event(record("info", "service.ready", fields))
+                if link is not None:
+                    link.report("ready", node.http_token)
+                    await node.wait_left()
+                    link.report("left")
+
+            if link is not None:
+                link.report("opened")
+            node._kernel.tasks.spawn(report_ready)
+
+        async def serve(make_adapter: AdapterFactory) -> int:
+            try:
+                manager = open_node(make_adapter)
+                return await daemon.serve(manager, requests, server, on_open, cancels_open=True)
+            finally:
+                if not requests.abort:
+                    exit_soon()
+
+        if link is not None:
+            link.report("imported")
+            link.may_start.wait()
+        if front_end == "asyncio":
+            return _run_with_asyncio(serve, requests)
+        with requests.from_signals():
+            if front_end == "trio":
+                return trio.run(serve, same_loop_adapter)
+            return trio.run(serve, lambda portal, threads: threads)
+
+
+def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()) -> str:
+    """Return the front end that suits the services' functions.
+
+    Nothing distinguishes a trio coroutine from an asyncio one, so this relies on the imports of the
+    modules that define them.
+    """
+    from microos.service._types import is_async
+
+    functions = [*middleware, *(each for service in services for each in service._functions)]
+    coroutines = [unwrap(function) for function in functions if is_async(function)]
+    if not coroutines:
+        return "threads"
+    imported = set()
+    for function in coroutines:
+        for value in getattr(function, "__globals__", {}).values():
+            # Lazy proxies, such as Flask's `request`, raise when an attribute is accessed.
+            if issubclass(type(value), ModuleType):
+                imported.add(value.__name__.partition(".")[0])
+            elif issubclass(type(value), (type, type(unwrap))):
+                imported.add(str(value.__module__).partition(".")[0])
+    return "trio" if "trio" in imported and "asyncio" not in imported else "asyncio"
+
+
+def _run_with_asyncio(
+    serve: Callable[[AdapterFactory], Awaitable[int]], requests: StopRequests
+) -> int:
+    """Run an asyncio event loop in this thread, and the node in another."""
+    import asyncio  # Only this front end needs it.
+
+    import trio
+
+    from microos._portal.event_loop import AsyncioFrontEnd
+
+    outcome = Future[int]()
+
+    def run_node(loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            code = trio.run(serve, lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
+            outcome.set_result(code)
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        # This only makes signals wake the loop. Its own handlers wouldn't run while it is blocked.
+        for number in STOP_SIGNALS:
+            loop.add_signal_handler(number, int)
+        with requests.from_signals():
+            threading.Thread(target=run_node, args=(loop,), name="microos", daemon=True).start()
+            return loop.run_until_complete(asyncio.wrap_future(outcome, loop=loop))
+
+
+class _WorkerPool(Supervisor):
+    """Keeps identical workers running, once one of them has shown that the application starts."""
+
+    _has_opened = False
+
+    def on_signal(self, number: int) -> None:
+        if not self.is_stopping:
+            self._stop()
+            return
+        for worker in self.workers:
+            worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
+
+    def on_report(self, worker: Worker, event: str, detail: str) -> None:
+        self._has_opened |= event == "opened"
+        if event == "imported":
+            worker.send("start")
+        elif event == "left":  # A restarted worker would undo `microos leave`.
+            self._stop()
+
+    def on_exit(self, worker: Worker, code: int) -> None:
+        if self.is_stopping:
+            if -code not in STOP_SIGNALS:  # Otherwise, the worker was stopped while it started.
+                self.exit_code = self.exit_code or (1 if code < 0 else code)
+            return
+        fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
+        if self._has_opened:
+            log_node_event(record("warning", "worker.exited", fields | {"delay": worker.restart()}))
+        else:
+            log_node_event(record("error", "worker.failed_to_start", fields))
+            self.exit_code = max(code, 1)
+            self._stop()
+
+    def _stop(self) -> None:
+        self.is_stopping = True
+        for worker in self.workers:
+            worker.stop()

@@ -1,0 +1,277 @@
+"""Runs the worker processes of `microos run --workers` and `microos dev`, and restarts them.
+
+    supervisor ── start, stop, abort ──▶ worker      over one pipe; the worker also stops when
+               ◀── ready, left ─────────             the pipe closes, so it can't be orphaned
+
+Workers are spawned rather than forked, which is the only safe method on macOS and gives each
+restart a fresh copy of the code. Each has its own session, so Ctrl-C reaches only the supervisor.
+A process manager may still signal every process, and the supervisor's request to stop must not
+then count as a second signal. A supervised worker therefore aborts only when it is told to.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from math import inf
+from multiprocessing import resource_tracker
+from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+from microos._base.backoff import Backoff
+from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
+
+RESTART_BACKOFF = Backoff(0.5, 30.0)
+"""The delay before a restart, which resets once a worker has run for as long as the maximum."""
+
+EXIT_TIMEOUT = 5.0
+"""Seconds that a process gets to exit after its node has stopped or its shutdown was aborted."""
+
+LINE_MAX = 65_536
+"""Captured output is passed on without waiting for a newline once it has this many bytes."""
+
+
+def exit_soon() -> None:
+    """Exit with a dump of all threads if application code keeps the process alive for too long."""
+    with suppress(OSError, ValueError, RuntimeError):  # There is no standard error.
+        faulthandler.dump_traceback_later(EXIT_TIMEOUT, exit=True, file=2)
+
+
+class WorkerLink:
+    """A worker's end of the pipe to its supervisor."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.requests = StopRequests(aborts_on_repeat=False)
+        self.may_start = threading.Event()
+        self.on_orphaned: Callable[[], None] = lambda: None
+
+    def report(self, event: str, detail: str = "") -> None:
+        with suppress(OSError):  # `listen` handles the supervisor's exit.
+            self._connection.send((event, detail))
+
+    def listen(self) -> None:
+        with suppress(EOFError, OSError):
+            while True:
+                match self._connection.recv():
+                    case "start":
+                        self.may_start.set()
+                    case "stop":
+                        os.kill(os.getpid(), signal.SIGTERM)
+                    case "abort":
+                        self.requests.add(signal.SIGTERM, aborts=True)
+        os.kill(os.getpid(), signal.SIGTERM)
+        self.on_orphaned()
+
+
+def _run_worker(
+    main: Callable[[WorkerLink], int], control: Connection, output: Connection | None
+) -> None:
+    os.setsid()
+    os.set_inheritable(control.fileno(), False)
+    if output is not None:
+        with output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)
+    for number in STOP_SIGNALS:  # Until it serves, a worker has nothing to clean up.
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    link = WorkerLink(control)
+    threading.Thread(target=link.listen, name="microos-supervisor", daemon=True).start()
+    try:
+        sys.exit(main(link))
+    finally:
+        exit_soon()
+
+
+@dataclass(eq=False)
+class Worker:
+    """A process that the supervisor keeps running.
+
+    Args:
+        main: Runs in the process and returns its exit code. It must be picklable.
+    """
+
+    name: str
+    main: Callable[[WorkerLink], int]
+    process: BaseProcess | None = None
+    control: Connection | None = None
+    output: Connection | None = None
+    partial_line: bytes = b""
+    is_ready: bool = False
+    is_stopping: bool = False
+    restarts: int = 0
+    started_at: float = 0.0
+    start_at: float = 0.0
+    kill_at: float = inf
+
+    def send(self, command: str) -> None:
+        if self.control is not None:
+            with suppress(OSError):  # The worker has just exited.
+                self.control.send(command)
+
+    def stop(self, *, timeout: float = inf, command: str = "stop") -> None:
+        """Stop the process without restarting it, and kill it after `timeout` seconds."""
+        self.start_at, self.is_stopping = inf, True
+        if self.process is not None:
+            self.kill_at = min(self.kill_at, time.monotonic() + timeout)
+            self.send(command)
+
+    def restart(self) -> float:
+        """Schedule a restart with exponential backoff, and return the delay."""
+        if time.monotonic() - self.started_at >= RESTART_BACKOFF.maximum:
+            self.restarts = 0
+        delay = RESTART_BACKOFF.delay(self.restarts)
+        self.restarts += 1
+        self.start_at = time.monotonic() + delay
+        return delay
+
+    def kill(self) -> None:
+        """Kill the process together with any processes that it has started."""
+        self.kill_at = inf
+        if self.process is not None and self.process.pid is not None:
+            with suppress(OSError):  # It may not have created its session yet.
+                os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.kill()
+
+
+def describe_exit(code: int) -> str:
+    return f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
+
+
+class Supervisor:
+    """An event loop over worker processes. Subclasses decide what to do about each event."""
+
+    captures_output = False
+
+    def __init__(self, workers: Sequence[Worker]) -> None:
+        self.workers = list(workers)
+        self.is_stopping = False
+        self.exit_code = 0
+        self._signals: list[int] = []
+        self._wakeup, self._waker = os.pipe()
+        os.set_blocking(self._waker, False)
+
+    def on_signal(self, number: int) -> None:
+        """Handle a request to stop."""
+
+    def on_report(self, worker: Worker, event: str, detail: str) -> None:
+        """Handle a message from a worker."""
+
+    def on_exit(self, worker: Worker, code: int) -> None:
+        """Handle a worker's exit. It stays down unless this method restarts it."""
+
+    def on_line(self, worker: Worker, line: bytes) -> None:
+        """Handle a line of captured output."""
+
+    def on_turn(self) -> None:
+        """Run after each batch of events."""
+
+    def wake(self) -> None:
+        """Make `on_turn` run soon. This method is thread-safe."""
+        with suppress(BlockingIOError):
+            os.write(self._waker, b"\0")
+
+    def run(self) -> int:
+        """Supervise the workers until all of them have stopped, and return the exit code."""
+        # Starting the tracker unblocks the signals, so it must not be left to the first worker.
+        resource_tracker.ensure_running()
+        with self._receiving_signals():
+            while not self.is_stopping or any(each.process for each in self.workers):
+                self._turn()
+        return self.exit_code
+
+    @contextmanager
+    def _receiving_signals(self) -> Iterator[None]:
+        handlers: dict[int, Any] = {signal.SIGCHLD: lambda *_: None}
+        for number in (*STOP_SIGNALS, signal.SIGHUP):
+            if number in STOP_SIGNALS or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+                handlers[number] = lambda number, _: self._signals.append(number)
+        previous = signal.set_wakeup_fd(self._waker, warn_on_full_buffer=False)
+        try:
+            with signal_handlers(handlers):
+                yield
+        finally:
+            signal.set_wakeup_fd(previous)
+
+    def _turn(self) -> None:
+        for worker in self.workers:
+            if worker.process is None and worker.start_at <= time.monotonic():
+                self._start(worker)
+            elif worker.kill_at <= time.monotonic():
+                worker.kill()
+        due = min(each.kill_at if each.process else each.start_at for each in self.workers)
+        pipes = [pipe for each in self.workers for pipe in (each.control, each.output) if pipe]
+        timeout = None if due == inf else max(0.0, due - time.monotonic())
+        if self._wakeup in wait([self._wakeup, *pipes], timeout):
+            os.read(self._wakeup, 4096)
+        while self._signals:
+            self.on_signal(self._signals.pop(0))
+        for worker in list(self.workers):
+            code = worker.process.exitcode if worker.process else None
+            self._read_output(worker, is_last=code is not None)
+            self._read_reports(worker, is_last=code is not None)
+            if code is not None:
+                worker.kill()  # Don't leave the subprocesses of a crashed worker behind.
+                worker.process = None
+                self.on_exit(worker, code)
+                worker.is_ready = False
+        self.on_turn()
+
+    def _start(self, worker: Worker) -> None:
+        context = multiprocessing.get_context("spawn")
+        worker.control, control = context.Pipe()
+        worker.output, output = context.Pipe(False) if self.captures_output else (None, None)
+        process = context.Process(target=_run_worker, args=(worker.main, control, output))
+        # The worker inherits the mask, so an early Ctrl-C can't interrupt its imports.
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+            control.close()
+            if output is not None:
+                output.close()
+        worker.process, worker.is_stopping = process, False
+        worker.started_at, worker.start_at = time.monotonic(), inf
+
+    def _read_reports(self, worker: Worker, *, is_last: bool) -> None:
+        if (control := worker.control) is None:
+            return
+        while control.poll():
+            try:
+                event, detail = control.recv()
+            except (EOFError, OSError):
+                is_last = True
+                break
+            worker.is_ready |= event == "ready"
+            self.on_report(worker, event, detail)
+        if is_last:
+            control.close()
+            worker.control = None
+
+    def _read_output(self, worker: Worker, *, is_last: bool) -> None:
+        if (output := worker.output) is None:
+            return
+        data = worker.partial_line
+        if output.poll():
+            chunk = os.read(output.fileno(), LINE_MAX)  # This is the capacity of a pipe.
+            data, is_last = data + chunk, is_last or not chunk
+        *lines, worker.partial_line = data.split(b"\n")
+        if worker.partial_line and (is_last or len(worker.partial_line) >= LINE_MAX):
+            lines.append(worker.partial_line)
+            worker.partial_line = b""
+        for line in lines:
+            self.on_line(worker, line)
+        if is_last:
+            output.close()
+            worker.output = None

@@ -1,0 +1,174 @@
+"""Runs the lifespan hooks of a node's services (`service/_lifespan.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import Context
+from functools import partial
+from inspect import isasyncgenfunction
+from traceback import format_exception
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.contexts import in_context
+from microos._base.exceptions import mark_as_request_error, unwrap_group
+from microos._cluster.calls.incoming import Handler, IncomingCall
+from microos._cluster.kernel import Kernel
+from microos._portal.proxy import handle_of
+from microos._telemetry.log_record import safe_str
+from microos.errors import UnavailableError
+from microos.rpc.messages import HandlerResponse
+from microos.service._current import set_hosting_node
+from microos.service._lifespan import Resource
+from microos.service._serving import HandlerRunner
+
+SHUTDOWN_TIMEOUT_MIN = 5.0
+"""Seconds that each hook gets to finish, even if the drain has used up the grace period."""
+
+
+class LifespanFailed(msgspec.Struct, frozen=True):
+    """A lifespan hook raised an exception after its `yield`, or didn't finish in time."""
+
+    _logged_as = ("error", "lifespan_failed")
+
+    hook: str
+    reason: str
+    traceback: str
+
+
+class Lifespans:
+    """Holds back a node's application code until its hooks have started, and finishes them last.
+
+    Args:
+        application: The runner for `async def` hooks.
+        threads: The runner for `def` hooks.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        resources: Sequence[Resource[Any]],
+        application: HandlerRunner,
+        threads: HandlerRunner,
+    ) -> None:
+        self._kernel = kernel
+        self._hooks = [
+            _RunningHook(
+                kernel, each, application if isasyncgenfunction(each._function) else threads
+            )
+            for each in resources
+        ]
+        self._started: list[_RunningHook] = []
+        self._is_serving = False
+        kernel.tasks.hold_application()
+        kernel.shutdown.on_drained(self._finish)
+
+    def guard(self, name: str, handler: Handler) -> Handler:
+        """Reject early calls, which come from callers that remember the node's previous run."""
+
+        async def run(call: IncomingCall) -> bytes | HandlerResponse:
+            if not self._is_serving:
+                message = f"{name} is not running, because its instance is starting; retry the call"
+                raise mark_as_request_error(UnavailableError(message))
+            return await handler(call)
+
+        return run
+
+    async def start(self) -> None:
+        """Run each hook up to its `yield`, or raise the exception of the first one that fails."""
+        for hook in self._hooks:
+            self._started.append(hook)
+            await hook.start()
+        self._is_serving = True
+        self._kernel.tasks.release_application()
+
+    async def _finish(self, deadline: float) -> None:
+        clock = self._kernel.runtime.clock
+        for hook in self._started[::-1]:
+            await hook.finish(max(deadline, clock.now() + SHUTDOWN_TIMEOUT_MIN))
+
+
+class _RunningHook:
+    """One hook on one node."""
+
+    def __init__(self, kernel: Kernel, resource: Resource[Any], runner: HandlerRunner) -> None:
+        self._kernel = kernel
+        self._resource = resource
+        self._node = runner.node
+        self._scope = trio.CancelScope()
+        self._settled, self._resumed, self._ended = trio.Event(), trio.Event(), trio.Event()
+        self._has_yielded = False
+        self._error: Exception | None = None
+        function, hold = resource._function, runner.adapter.callback(self._hold)
+
+        async def run_async() -> None:
+            async with asynccontextmanager(function)() as value:
+                await hold(value)
+
+        def run_sync() -> None:
+            with contextmanager(function)() as value:
+                hold(value)
+
+        run = run_async if isasyncgenfunction(function) else run_sync
+        run.__qualname__ = function.__qualname__  # For the adapter's error message.
+        self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(run, is_handler=False)
+
+    async def start(self) -> None:
+        context = Context()
+        context.run(set_hosting_node, self._node)
+        self._kernel.tasks.spawn(partial(self._supervise, context))
+        await self._settled.wait()
+        if self._error is not None:
+            raise self._error
+
+    async def finish(self, deadline: float) -> None:
+        """Resume the hook after its `yield`, or cancel it if it hasn't got that far."""
+        self._resumed.set()
+        if not self._has_yielded:
+            self._scope.cancel()
+        with self._kernel.runtime.clock.timeout_at(deadline):
+            await self._ended.wait()
+        if not self._ended.is_set():
+            self._scope.cancel()
+            self._report("it did not finish in time; increase shutdown.grace_period", "")
+
+    async def _hold(self, value: object) -> None:
+        self._resource._values[handle_of(self._node)] = value
+        self._has_yielded = True
+        self._settled.set()
+        await self._resumed.wait()
+
+    async def _supervise(self, context: Context) -> None:
+        async def run() -> None:
+            await self._run()
+
+        try:
+            with self._scope:
+                await in_context(context, run())
+        except Exception as error:
+            self._error = error
+            with suppress(AttributeError):  # The exception may be a frozen dataclass.
+                error.add_note(f"in the lifespan hook {self._resource._name}")
+        finally:
+            self._resource._values.pop(handle_of(self._node), None)
+            self._settled.set()
+            self._ended.set()
+        if self._error is None or not self._has_yielded:
+            return
+        cause = unwrap_group(self._error)
+        self._report(
+            f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH],
+            "".join(format_exception(self._error))[-limits.TRACEBACK_LENGTH :],
+        )
+        if not self._kernel.shutdown.leases.stopping.is_reached:
+            # A background task of the hook has crashed, and the handlers have lost their resource.
+            await self._kernel.shutdown.stop()
+            raise self._error
+
+    def _report(self, reason: str, traceback: str) -> None:
+        failure = LifespanFailed(self._resource._name, reason, traceback)
+        self._kernel.runtime.observe("service", failure)

@@ -1,0 +1,62 @@
+"""How `microos run` and `microos dev` report bad input."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli import terminal
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("microos._cli.daemon.start_logging", lambda *_, **__: logging.root)
+    Path("run_good.py").write_text("import microos\nservice = microos.Service('good')\n")
+    Path("run_bad.py").write_text("import missing_dependency\n")
+    yield
+    sys.modules.pop("run_good", None)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("shop/orders.py", "expected MODULE:ATTRIBUTE, such as shop.orders:service"),
+        ("run_god.orders:service", "there is no module named 'run_god'"),
+        ("run_good:servce", "no attribute 'servce'; did you mean run_good:service?"),
+        ("run_good:microos", "expected a microos.Service, got module"),
+        ("run_good:service run_good:service", "'good' is listed twice"),
+        ("run_bad:service", "line 1, in <module>\n    import missing_dependency\nModuleNotFound"),
+        ("run_good:service --workers 0", "expected 1 to 256 workers"),
+        ("run_good:service --bind nowhere", "microos run: bind"),
+    ],
+)
+def test_run_explains_a_bad_argument(arguments: str, message: str) -> None:
+    ended = terminal.microos("run", *arguments.split())
+
+    assert ended.returncode == 2
+    assert message in ended.stderr and "importlib" not in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[project]", "has a [tool.microos.dev] table; add one"),
+        ("[tool", "cannot read"),
+        ("[tool.microos.dev]", "lists no services or apps"),
+        ("[tool.microos.dev]\nservice = []", "unknown field `service`"),
+        ("[tool.microos.dev]\nservices = ['shop']", "such as shop:service"),
+        ("[tool.microos.dev]\napps = [{app = 'a:b'}, {app = 'c:d'}]", "the same port"),
+    ],
+)
+def test_dev_explains_a_bad_project(text: str, message: str) -> None:
+    Path("pyproject.toml").write_text(text)
+
+    ended = terminal.microos("dev")
+
+    assert (ended.returncode, message in ended.stderr) == (2, True), ended.stderr

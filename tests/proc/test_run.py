@@ -1,0 +1,209 @@
+"""`microos run` and `microos dev` as real processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.proc.processes import TIMEOUT, eventually, free_port
+from tests.proc.test_guides import blocks
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+MICROOS = str(Path(sys.executable).with_name("microos"))
+
+SERVICE = """\
+import os, pathlib, time
+import {library}
+import microos
+
+service = microos.Service("shop")
+
+@service.lifespan
+{a}def pool():
+    if os.path.exists("broken"):
+        raise OSError("no database")
+    print("opened", os.getpid(), flush=True)
+    {w}{library}.sleep(1e6 * os.path.exists("stuck"))
+    yield "pool"
+    print("closed", os.getpid(), flush=True)
+
+@service.rpc
+{a}def work() -> str:
+    print("working", flush=True)
+    while not os.path.exists("done"):
+        {w}{library}.sleep(0.01)
+    return pool.get()
+"""
+
+
+class Project:
+    """A directory in which commands run, with one log for all of them."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.started: list[subprocess.Popen[bytes]] = []
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
+        self.environment = {**inherited, "MICROOS_CLUSTER": f"run-{os.urandom(4).hex()}"}
+
+    def write_service(self, library: str = "asyncio") -> None:
+        a, w = ("", "") if library == "time" else ("async ", "await ")
+        (self.path / "shop.py").write_text(SERVICE.format(library=library, a=a, w=w))
+
+    def start(self, line: str, directory: str = "") -> subprocess.Popen[bytes]:
+        with (self.path / "log").open("ab") as log:
+            process = subprocess.Popen(
+                [MICROOS, *line.split()],
+                cwd=self.path / directory,
+                env=self.environment,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self.started.append(process)
+        return process
+
+    def run(self, line: str, directory: str = "") -> int:
+        return self.start(line, directory).wait(TIMEOUT)
+
+    def find(self, pattern: str) -> list[Any]:
+        return re.findall(pattern, (self.path / "log").read_text())
+
+    def wait_for(self, pattern: str, count: int = 1) -> list[Any]:
+        eventually(lambda: len(self.find(pattern)) >= count, f"{count} of {pattern!r}")
+        return self.find(pattern)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    project = Project(tmp_path)
+    yield project
+    (tmp_path / "done").touch()
+    for process in project.started:
+        process.kill()
+        process.wait(TIMEOUT)
+    print((tmp_path / "log").read_text())
+
+
+@pytest.mark.parametrize(
+    ("library", "front_end"),
+    [
+        ("asyncio", "asyncio"),
+        pytest.param("trio", "trio", marks=pytest.mark.matrix),
+        pytest.param("time", "threads", marks=pytest.mark.matrix),
+    ],
+)
+def test_sigterm_drains(project: Project, library: str, front_end: str) -> None:
+    project.write_service(library)
+    server = project.start("run shop:service")
+    project.wait_for(f"service.ready.*front_end={front_end}")
+    call = project.start("call shop.work --timeout 1m")
+    project.wait_for("working")
+
+    server.terminate()
+    project.wait_for("node.leaving")
+    assert not project.find("closed")
+    (project.path / "done").touch()
+
+    assert (call.wait(TIMEOUT), server.wait(TIMEOUT)) == (0, 0)
+    assert project.find('"pool"') and project.find("closed")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("workers", ["", "--workers 1"])
+@pytest.mark.parametrize("library", ["asyncio", "trio", "time"])
+def test_signals_end_stuck_code(project: Project, library: str, workers: str) -> None:
+    project.write_service(library)
+    project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1h"
+    server = project.start(f"run shop:service {workers}")
+    project.wait_for("service.ready")
+    project.start("call shop.work --timeout 1h")
+    project.wait_for("working")
+
+    os.killpg(server.pid, signal.SIGINT)
+    project.wait_for("node.leaving")
+    os.killpg(server.pid, signal.SIGINT)
+    server.wait(TIMEOUT)
+    assert project.find("node.aborting")
+
+    (project.path / "stuck").touch()
+    server = project.start(f"run shop:service {workers}")
+    project.wait_for("opened \\d", 2)
+    server.terminate()
+    assert server.wait(TIMEOUT) == 0
+
+
+@pytest.mark.system
+def test_workers_are_restarted_and_never_orphaned(project: Project) -> None:
+    project.write_service()
+    (project.path / "broken").touch()
+    assert project.run("run shop:service --workers 2 --data-dir data") == 1
+    assert project.find("OSError: no database\nin the lifespan hook shop.pool")
+    (project.path / "broken").unlink()
+
+    supervisor = project.start("run shop:service --workers 2 --data-dir data")
+    project.wait_for("service.ready", 2)
+    os.kill(int(project.find(r"opened (\d+)")[0]), signal.SIGKILL)
+    project.wait_for("service.ready", 3)
+    supervisor.kill()
+
+    project.wait_for("node.left", 2)
+    assert set(project.find(r"closed (\d+)")) == set(project.find(r"opened (\d+)")[1:])
+
+
+@pytest.mark.system
+def test_signalling_every_process_is_not_a_second_signal(project: Project) -> None:
+    project.write_service()
+    supervisor = project.start("run shop:service --workers 2")
+    project.wait_for("service.ready", 2)
+
+    for pid in (supervisor.pid, *project.find(r"opened (\d+)")):
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGTERM)
+
+    assert supervisor.wait(TIMEOUT) == 0
+    assert len(project.find("closed")) == 2 and not project.find("node.aborting")
+
+
+@pytest.mark.system
+def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
+    port, stock = free_port(), project.path / "stock.py"
+    for name, text in (blocks("running.md", "python") | blocks("running.md", "toml")).items():
+        (project.path / name).write_text(text.replace("8000", str(port)))
+    (project.path / "docs").mkdir()
+    code = stock.read_text()
+
+    def responds(matches: Callable[[str], bool]) -> None:
+        url = f"http://127.0.0.1:{port}/stock/book"
+        eventually(lambda: matches(httpx.get(url, timeout=TIMEOUT).text), "the expected response")
+
+    dev = project.start("dev --console-port 0", "docs")
+    project.wait_for("ready in")
+    responds(lambda text: '"left":5' in text)
+    assert httpx.get(project.find(r"console: (\S+)")[0]).status_code == 200
+    assert project.run("config set shop.limit 4711", "docs") == 0
+    assert project.run("kv put carts ann 4712") == 0
+
+    stock.write_text(code + "1 / 0\n")
+    project.wait_for(r"stock +\| ZeroDivisionError")
+    responds(lambda text: "ZeroDivisionError" in text)
+    stock.write_text(code.replace("SELECT 5", "SELECT 6"))
+    responds(lambda text: '"left":6' in text)
+    assert project.run("kv get carts ann") == 0 and project.find("4712")
+
+    os.killpg(dev.pid, signal.SIGINT)
+    assert dev.wait(TIMEOUT) == 0
+    starts = len(project.find("ready in"))
+    project.start("dev --console-port 0")
+    project.wait_for("ready in", starts + 1)
+    assert project.run("config get shop.limit") == 0 and project.find("4711")
