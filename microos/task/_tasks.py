@@ -166,14 +166,13 @@ class Tasks(Handle):
                 f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
                 f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
             )
-        id = await in_node(self._enqueue(contract.name, body, id, due, timeout))
-        return TaskHandle(self._store, id, contract)
+        return await in_node(self._enqueue(contract, body, id, due, timeout))
 
     async def _enqueue(
-        self, name: str, body: bytes, own_id: str, due: float, timeout: float
-    ) -> str:
+        self, contract: TypedContract, body: bytes, own_id: str, due: float, timeout: float
+    ) -> TaskHandle[Any]:
+        name, id = contract.name, own_id or self._new_id()
         self._kernel.access.require("task.write", name)
-        id = own_id or self._new_id()
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             context = span._encode_event_context()
             operation = EnqueueTask(id, name, body, self._clock.wall(), due, bool(own_id), context)
@@ -193,7 +192,7 @@ class Tasks(Handle):
                     "function; IDs are shared by all tasks, so add a prefix",
                     reason="exists",
                 )
-        return id
+        return TaskHandle(self._store, id, contract)
 
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...

@@ -286,6 +286,7 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
+        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
         policy = cluster[0].auth.policy
         await policy.allow("task.*/mailer.*", scope="", source="web")
         await policy.allow("event.*/unrelated")
