@@ -237,11 +237,11 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
 
 
 async def _in_node(node: Node, coroutine: Coroutine[Any, Any, R]) -> R:
-    if node._portal.is_in_node_thread():
-        return await coroutine
     front_end = getattr(node._for_application, "_front_end", None)
     if front_end is not None and front_end.owns_running_loop():
         return await front_end.run(coroutine)  # type: ignore[no-any-return]
+    if node._portal.is_in_node_thread():
+        return await coroutine
     # Async Django and Flask views use a node that was opened with the blocking API. Import lazily,
     # because trio applications don't need asyncio.
     from microos._portal.event_loop import run_from_any_loop

@@ -270,7 +270,7 @@ class Node(Handle):
     def _open_loop_path(self, adapter: Adapter) -> HandlerRunner | None:
         """Give the application's event loop a data path, and return the runner for its handlers."""
         kernel, loop = self._kernel, getattr(adapter, "loop", None)
-        if loop is None:
+        if loop is None or not getattr(adapter, "has_data_path", False):
             is_simulated = kernel.paths.loop is not None
             return HandlerRunner(adapter, self._for_application) if is_simulated else None
         from microos._cluster.data_path.event_loop import AsyncioScheduler

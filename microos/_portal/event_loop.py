@@ -131,6 +131,8 @@ class AsyncioFrontEnd(FrontEnd):
     """
 
     is_blocking = False
+    has_data_path = True
+    """Whether calls and store operations run in the loop. They don't in a simulated cluster."""
 
     def __init__(
         self, portal: Portal, loop: asyncio.AbstractEventLoop, threads: BlockingFrontEnd

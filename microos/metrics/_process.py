@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
+from weakref import ref
 
 import trio
 from msgspec.structs import replace
@@ -44,8 +45,8 @@ class ProcessShare:
     """The part of this process's metrics that a node reports to one cluster."""
 
     def __init__(self) -> None:
-        self.kernel: Kernel | None = None
-        """The node that reports them."""
+        self.kernel: Callable[[], Kernel | None] = lambda: None
+        """A weak reference to the node that reports them, so that a stopped node can be freed."""
         self._baseline: MetricSets = {}
         foreign = _convert(registry._inherited_foreign, is_cumulative=True)
         self._reported = merge_by_name(
@@ -54,7 +55,7 @@ class ProcessShare:
         self._limiter = trio.CapacityLimiter(1)
 
     def take_over(self, kernel: Kernel) -> None:
-        self.kernel, self._baseline = kernel, dict(self._reported)
+        self.kernel, self._baseline = ref(kernel), dict(self._reported)
         self._limiter = trio.CapacityLimiter(1)
 
     def counts(self, select: Callable[[MetricSets], MetricSets]) -> MetricSets:
@@ -101,9 +102,9 @@ def claim_share(kernel: Kernel, first: Kernel) -> ProcessShare | None:
         share = _shares[key] = _shares.pop(key) if key in _shares else ProcessShare()
         if len(_shares) > CLUSTERS_MAX:
             del _shares[next(iter(_shares))]
-        if share.kernel is None or share.kernel.log.is_closed:
+        if (reporter := share.kernel()) is None or reporter.log.is_closed:
             share.take_over(first)
-        return share if share.kernel is kernel else None
+        return share if share.kernel() is kernel else None
 
 
 def merge_by_name(first: MetricSets, second: MetricSets) -> MetricSets:

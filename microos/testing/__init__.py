@@ -3,11 +3,11 @@
 | helper | runs | use it for |
 |---|---|---|
 | `cluster` | simulated machines on virtual time | reproducible crashes, partitions, clock skew |
-| `nodes` | in-process nodes on loopback | asyncio and threaded applications |
+| `nodes` | in-process nodes on loopback | asyncio, trio and threaded applications |
 | `processes` | `microos-node` processes on loopback | clients, and killing real processes |
 
-The pytest fixtures `microos_nodes` and `microos_processes` wrap `nodes` and `processes`, and clean
-up when the test ends.
+The pytest fixtures `microos_nodes`, `microos_aio_nodes` and `microos_processes` wrap `nodes` and
+`processes`, and clean up when the test ends.
 """
 
 from typing import TYPE_CHECKING
@@ -16,7 +16,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes
-    from microos.testing._loopback import nodes
+    from microos.testing._loopback import LocalCluster, nodes
     from microos.testing._sim.cluster import Cluster
     from microos.testing._sim.network import LinkFault
     from microos.testing._simulated import cluster
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Cluster",
     "LinkFault",
+    "LocalCluster",
     "Process",
     "Processes",
     "cluster",

@@ -3,29 +3,81 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, ExitStack
-from typing import Any
+from collections.abc import Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextvars import copy_context
+from threading import Thread
+from typing import Any, TypeVar
+
+import trio
 
 from microos import aio, blocking
+from microos._node.node import Node
+from microos._node.open import open as open_in_trio
+from microos._node.open import opener
+from microos._portal.event_loop import AsyncioFrontEnd
+from microos._portal.node_thread import NodeThread
+from microos._portal.proxy import handle_of
+from microos._portal.threads import ThreadBlock
+from microos.auth._new_secret import generate_secret
 from microos.service._service import Service
+from microos.service._types import is_async
 from microos.settings import Settings
-from microos.testing._daemons import TIMEOUT, eventually
+from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
+from microos.testing._daemons import TIMEOUT
+
+N = TypeVar("N")
+
+POLL_INTERVAL = 0.005
+"""Seconds between checks of whether the nodes have discovered each other."""
+
+
+class LocalCluster(list[N], AccountAccess):
+    """The list of nodes that `nodes` has started. Don't instantiate this class.
+
+    Example:
+        >>> async with microos.testing.nodes(1, accounts={"ann": ["orders:read"]}) as cluster:
+        ...     with cluster.acting_as("ann"):
+        ...         print(microos.auth.current_identity())
+        <Identity ann: orders:read>
+    """
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment variables that make an application join this cluster as a client."""
+        nodes = [handle_of(node) for node in self]
+        variables = {
+            "MICROOS_CLIENT": "true",
+            "MICROOS_CLUSTER": nodes[0].cluster,
+            "MICROOS_SEEDS": ",".join(node.address for node in nodes),
+        }
+        secret = nodes[0]._kernel.settings.secret
+        return variables if secret is None else {**variables, "MICROOS_SECRET": secret}
 
 
 class nodes:
-    """A context manager that runs a cluster inside this process, with one thread per node.
+    """A context manager that runs a cluster inside this process.
 
-    Entering the block waits until all nodes are ready and have discovered each other. `with`
-    returns a list of `microos.blocking` nodes, and `async with` returns a list of `microos.aio`
-    nodes. The nodes are named `n0`, `n1` and so on. They support durable buckets even though they
-    have no data directory.
+    Entering the block waits until all nodes are ready and have discovered each other, and returns
+    them as a `LocalCluster`. The nodes are named `n0`, `n1` and so on. They support durable buckets
+    even though they have no data directory.
+
+    With `async with`, the nodes have the API of the running library, asyncio or trio, and
+    `async def` handlers run in your event loop. With `with`, the nodes have the blocking API, and
+    `async def` handlers run in an asyncio event loop in a background thread.
 
     Args:
         size: The number of nodes.
         services: The services that every node hosts.
         settings: The settings for every node. Names and addresses are assigned automatically.
             Defaults to `Settings.local()`.
+        accounts: The accounts to create, as a mapping from names to scopes. The cluster then also
+            gets a secret, and an account `microos-admin` with the scope `microos:admin`. There
+            are no accounts by default.
+        policy: The allow rules to enforce, as a mapping from resource patterns to the scope that
+            grants access. The scope `*` admits every account, and an empty string admits everyone.
+            By default, no policy is enforced.
 
     Example:
         >>> shop = microos.Service("shop")
@@ -37,67 +89,172 @@ class nodes:
         12
     """
 
-    def __init__(self, size: int, *services: Service, settings: Settings | None = None) -> None:
+    def __init__(
+        self,
+        size: int,
+        *services: Service,
+        settings: Settings | None = None,
+        accounts: Accounts | None = None,
+        policy: Policy | None = None,
+    ) -> None:
         self._services = services
+        self._accounts, self._policy = accounts, policy
+        self._has_auth = accounts is not None or policy is not None
         settings = (settings or Settings.local()).replace(kv={"require_data_dir": False})
+        if self._has_auth and settings.secret is None and not settings._uses_tokens:
+            settings = settings.replace(secret=generate_secret())
         self._settings = [
             settings.replace(name=f"n{number}", bind="127.0.0.1:0") for number in range(size)
         ]
         self._blocks: list[Any] = []
 
-    def _next_block(self, front_end: Any, nodes: Sequence[Any]) -> Any:
-        """Return the context manager for the next node, which uses the first node as its seed."""
-        seeds = [nodes[0].address] if nodes else []
-        block = front_end.open(*self._services, seeds=seeds, settings=self._settings[len(nodes)])
-        self._blocks.append(block)
-        return block
-
     def _begin_shutdown(self) -> None:
         """Start shutting down all nodes concurrently, which is faster than one at a time."""
-        for block in self._blocks:
-            block._begin_exit()
+        while self._blocks:
+            self._blocks.pop()._begin_exit()
 
-    def __enter__(self) -> list[blocking.Node]:
-        found: list[blocking.Node] = []
-        try:
-            for _ in self._settings:
-                found.append(self._next_block(blocking, found).__enter__())
-            for node in found:
-                node.wait_ready(TIMEOUT)
-            eventually(lambda: all(map(self._is_complete, found)), "all nodes see each other")
-        except BaseException:
-            self._blocks = self._blocks[: len(found)]
-            self.__exit__(None, None, None)
-            raise
-        return found
+    def _setup_steps(self, cluster: LocalCluster[Any]) -> Iterator[Any]:
+        """Start each step in its node's event loop. The caller awaits it, unless it blocked."""
 
-    def _is_complete(self, node: Any) -> bool:
-        return bool(node.statistics().members_alive == len(self._settings))
+        async def set_up(node: Node) -> None:
+            cluster._identities = await set_up_accounts(node, self._accounts, self._policy)
+
+        for node in cluster:
+            yield _run_in(node, _wait_complete(handle_of(node), len(cluster)))
+        if self._has_auth:
+            yield _run_in(cluster[0], set_up(handle_of(cluster[0])))
+            for node in cluster:
+                yield _run_in(node, catch_up(handle_of(node)))
+
+    def __enter__(self) -> LocalCluster[blocking.Node]:
+        cluster = LocalCluster[blocking.Node]()
+        functions = [function for service in self._services for function in service._functions]
+        with ExitStack() as stack:  # This closes every node, even if one of them raises.
+            loop = stack.enter_context(_loop_in_thread()) if any(map(is_async, functions)) else None
+            for settings in self._settings:
+                seeds = [node.address for node in cluster[:1]]
+                block = _open_for_threads(self._services, seeds, settings, loop)
+                cluster.append(stack.enter_context(block))
+                self._blocks.append(block)
+            stack.callback(self._begin_shutdown)
+            list(self._setup_steps(cluster))
+            self._close = stack.pop_all().close
+        return cluster
 
     def __exit__(self, *exception: object) -> None:
-        self._begin_shutdown()
-        with ExitStack() as stack:  # This closes every node, even if one of them raises.
-            for block in self._blocks:
-                stack.push(block)
+        self._close()
 
-    async def __aenter__(self) -> list[aio.Node]:
-        found: list[aio.Node] = []
-        try:
-            for _ in self._settings:
-                found.append(await self._next_block(aio, found).__aenter__())
-            for node in found:
-                await node.wait_ready(TIMEOUT)
-            await asyncio.to_thread(
-                eventually, lambda: all(map(self._is_complete, found)), "all nodes see each other"
-            )
-        except BaseException:
-            self._blocks = self._blocks[: len(found)]
-            await self.__aexit__(None, None, None)
-            raise
-        return found
+    async def __aenter__(self) -> LocalCluster[aio.Node]:
+        cluster = LocalCluster[aio.Node]()
+        open_node = _TrioBlock if trio.lowlevel.in_trio_task() else aio.open
+        async with AsyncExitStack() as stack:
+            for settings in self._settings:
+                seeds = [node.address for node in cluster[:1]]
+                block = open_node(*self._services, seeds=seeds, settings=settings)
+                cluster.append(await stack.enter_async_context(block))
+                self._blocks.append(block)
+            stack.callback(self._begin_shutdown)
+            for step in self._setup_steps(cluster):
+                await step
+            self._aclose = stack.pop_all().aclose
+        return cluster
 
     async def __aexit__(self, *exception: object) -> None:
-        self._begin_shutdown()
-        async with AsyncExitStack() as stack:
-            for block in self._blocks:
-                stack.push_async_exit(block)
+        await self._aclose()
+
+
+def _run_in(node: Any, coroutine: Coroutine[Any, Any, None]) -> Any:
+    return coroutine if handle_of(node) is node else node._front_end.run(coroutine)
+
+
+async def _wait_complete(node: Node, size: int) -> None:
+    """Wait until a node is ready and has discovered all the others."""
+    await node.wait_ready(TIMEOUT)
+    deadline = trio.current_time() + TIMEOUT
+    while (alive := node.statistics().members_alive) < size:
+        assert trio.current_time() < deadline, (
+            f"after {TIMEOUT:g} s, node {node.name} sees only {alive} of {size} nodes"
+        )
+        await trio.sleep(POLL_INTERVAL)
+
+
+def _open_for_threads(
+    services: tuple[Service, ...],
+    seeds: list[str],
+    settings: Settings,
+    loop: asyncio.AbstractEventLoop | None,
+) -> Any:
+    """Like `blocking.open`, but run `async def` functions in `loop`, if there is one."""
+    if loop is None:
+        return blocking.open(*services, seeds=seeds, settings=settings)
+    open_node = opener(services, seeds, settings, (), None, False)
+    manager = open_node(lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
+    return ThreadBlock(
+        lambda entered, done: NodeThread(manager, entered, done),
+        lambda node: node._for_threads,
+        abort=Node.abort_shutdown,
+    )
+
+
+@contextmanager
+def _loop_in_thread() -> Iterator[asyncio.AbstractEventLoop]:
+    """Run an asyncio event loop in another thread until the block exits."""
+    started: Future[asyncio.AbstractEventLoop] = Future()
+    stopping: Future[None] = Future()
+
+    async def run() -> None:
+        started.set_result(asyncio.get_running_loop())
+        await asyncio.wrap_future(stopping)
+
+    thread = Thread(target=lambda: asyncio.run(run()), name="microos-handlers", daemon=True)
+    thread.start()
+    try:
+        yield started.result()
+    finally:
+        stopping.set_result(None)
+        thread.join(TIMEOUT)
+
+
+class _TrioBlock:
+    """Like `microos.open`, but keeps the node open in a task of its own.
+
+    The nurseries of `microos.open` would force one task to both enter and exit the block, whereas a
+    test starts the nodes and its fixture stops them.
+    """
+
+    def __init__(self, *services: Service, **options: Any) -> None:
+        self._manager = open_in_trio(*services, **options)
+        self._opened, self._closing, self._closed = trio.Event(), trio.Event(), trio.Event()
+        self._begin_exit = self._closing.set
+        self._node: Node | None = None
+        self._error: BaseException | None = None
+
+    async def _run(self) -> None:
+        try:
+            async with self._manager as self._node:
+                self._opened.set()
+                await self._closing.wait()
+        except trio.Cancelled:
+            raise
+        except BaseException as error:  # An exception in a system task would crash trio.
+            self._error = error
+        finally:
+            self._opened.set()
+            self._closed.set()
+
+    async def __aenter__(self) -> Node:
+        trio.lowlevel.spawn_system_task(self._run, context=copy_context())
+        try:
+            await self._opened.wait()
+        finally:
+            if self._node is None:
+                await self.__aexit__()
+        assert self._node is not None
+        return self._node
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._begin_exit()
+        with trio.CancelScope(shield=True):
+            await self._closed.wait()
+        if self._error is not None:
+            raise self._error

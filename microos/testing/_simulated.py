@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
-from functools import wraps
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
+from functools import partial, wraps
+from hashlib import sha256
+from types import CodeType, ModuleType
+from typing import Any, Literal
 
+import trio
+
+from microos._base import limits
+from microos._security.keyring import format_key
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster
+from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
+from microos.testing._sim.asyncio_front_end import AsyncioCluster, SimulatedFrontEnd
+from microos.testing._sim.asyncio_loop import VirtualTimeLoop
+from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster, ClusterMachine
+
+SECRET = format_key(sha256(b"simulated cluster").digest()[: limits.KEY_SIZE])
+"""The secret of a simulated cluster with accounts. It is constant, so that runs can be replayed."""
 
 
 def cluster(
@@ -18,6 +31,9 @@ def cluster(
     seed: int = 0,
     settings: Settings | None = None,
     timeout: float = SCENARIO_TIMEOUT,
+    accounts: Accounts | None = None,
+    policy: Policy | None = None,
+    backend: Literal["asyncio", "trio"] | None = None,
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Return a decorator that runs an async test function against a simulated cluster.
 
@@ -25,8 +41,8 @@ def cluster(
     such as pytest fixtures, are passed through. The decorated function is synchronous, so it needs
     no async test plugin.
 
-    Time is virtual, including for `trio.sleep`: simulating three nodes for a minute takes about a
-    second. Runs are deterministic, so the same seed reproduces every delay.
+    Time is virtual, including for `asyncio.sleep` and `trio.sleep`: simulating three nodes for a
+    minute takes about a second. Runs are deterministic, so the same seed reproduces every delay.
 
     Args:
         size: The number of nodes.
@@ -34,10 +50,15 @@ def cluster(
         seed: The random seed that determines the run. Defaults to 0.
         settings: The settings for every node. Defaults to `Settings.local()`.
         timeout: Seconds of virtual time after which the test fails. Defaults to 600.
+        accounts: The accounts to create, as for `nodes`. There are none by default.
+        policy: The allow rules to enforce, as for `nodes`. By default, no policy is enforced.
+        backend: The library that runs the test and the services. By default, each of the two runs
+            under asyncio, unless its functions refer to trio.
 
     Raises:
         TypeError: If a service has synchronous (`def`) handlers. These would run in threads, which
             don't follow virtual time.
+        ValueError: If `backend` is unknown.
 
     Example:
         >>> @microos.testing.cluster(3, seed=7)
@@ -52,23 +73,70 @@ def cluster(
                 "run in virtual time; define them with `async def`, or use microos.testing.nodes"
             )
 
+    if backend not in (None, "asyncio", "trio"):
+        raise ValueError(f"backend must be 'asyncio' or 'trio', got {backend!r}")
+    has_auth = accounts is not None or policy is not None
+    settings = settings or Settings.local()
+    if has_auth and settings.secret is None and not settings._uses_tokens:
+        settings = settings.replace(secret=SECRET)
+
+    async def prepare(nodes: Cluster) -> None:
+        await nodes.ready()
+        if has_auth:
+            nodes._identities = await set_up_accounts(nodes[0], accounts, policy)
+            for node in nodes.nodes:
+                await catch_up(node)
+
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         @wraps(test)
         def run(*arguments: Any, **options: Any) -> None:
+            for_test = backend or _backend_of([test])
+            for_services = backend or _backend_of(f for each in services for f in each._functions)
+            nodes = Cluster(
+                size,
+                seed=seed,
+                settings=settings,
+                services=lambda _: services,
+                platform_events=True,
+            )
+            loop = VirtualTimeLoop(nodes._sim)
+            if for_services == "asyncio":
+                for machine in nodes._machines:
+                    machine.adapter_factory = partial(_front_end_of, machine, loop)
+            failures: list[BaseException] = []
+
+            async def run_test(view: Any) -> None:
+                try:
+                    await test(view, *arguments, **options)
+                except (trio.Cancelled, GeneratorExit):
+                    raise
+                # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors
+                # and would otherwise be wrapped on their way out.
+                except BaseException as error:
+                    if nodes._sim.failure is None:
+                        failures.append(error)
+
             async def scenario(nodes: Cluster) -> None:
-                await nodes.ready()
-                await test(nodes, *arguments, **options)
+                await prepare(nodes)
+                if for_test == "trio":
+                    await run_test(nodes)
+                else:
+                    view = AsyncioCluster(nodes, loop)
+                    await view._front_end.adapt(run_test)(view)
+                loop.cancel_tasks(None)
+                if failures and isinstance(failures[0], Exception):
+                    raise failures[0]  # It takes precedence over failures while the nodes stop.
 
             try:
-                Cluster(
-                    size,
-                    seed=seed,
-                    settings=settings,
-                    services=lambda _: services,
-                    platform_events=True,
-                )._run(scenario, timeout)
+                with closing(loop):
+                    nodes._run(scenario, timeout)
+                if failures:
+                    raise failures[0]
             except Exception as error:
-                error.add_note(f"simulated cluster of {size} nodes, seed {seed}")
+                error.add_note(
+                    f"simulated cluster of {size} nodes, seed {seed}; the test ran under "
+                    f"{for_test} and the services under {for_services} (override with backend=)"
+                )
                 raise
 
         signature = inspect.signature(test)
@@ -78,3 +146,33 @@ def cluster(
         return run
 
     return decorate
+
+
+def _front_end_of(machine: ClusterMachine, loop: VirtualTimeLoop, portal: Any, _: Any) -> Any:
+    return SimulatedFrontEnd(loop, portal, machine.gate)
+
+
+def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "trio"]:
+    """Return "trio" if the functions, or the helpers that they name, refer to trio."""
+    todo: list[Any] = list(functions)
+    seen: set[CodeType] = set()
+    while todo:
+        value = todo.pop()
+        name = value.__name__ if isinstance(value, ModuleType) else ""
+        if inspect.isroutine(value) or inspect.isclass(value):
+            name = getattr(value, "__module__", None) or ""
+        package = name.partition(".")[0]
+        if package == "trio":
+            return "trio"
+        if inspect.isfunction(value) or inspect.ismethod(value):
+            todo += filter(None, [getattr(value, "__wrapped__", None)])
+            if package != "microos" and value.__code__ not in seen:
+                seen.add(value.__code__)
+                names = _names_in(value.__code__)
+                todo += [value.__globals__.get(n, trio if n == "trio" else None) for n in names]
+    return "asyncio"
+
+
+def _names_in(code: CodeType) -> list[str]:
+    nested = [each for each in code.co_consts if isinstance(each, CodeType)]
+    return [*code.co_names, *(name for each in nested for name in _names_in(each))]

@@ -84,7 +84,7 @@ class DataPaths:
         if front_end is None:
             return operation(None if self._is_closed else self._in_node_loop, *arguments)
         if not self._is_closed:
-            if front_end.owns_running_loop():
+            if self.loop is not None and front_end.owns_running_loop():
                 return operation(self.loop, *arguments)
             if front_end.is_blocking and not needs_loop:
                 return (self._threads or self._open_pool())[0].run(operation, arguments)

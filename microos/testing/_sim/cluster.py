@@ -21,6 +21,7 @@ from microos._node.open import open_in_runtime
 from microos._storage.memory import MemoryDisk
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.testing._accounts import AccountAccess
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
 from microos.testing._sim.machine import PORT, NodeMachine
@@ -116,7 +117,7 @@ class ClusterMachine(NodeMachine):
         await runtime.disk.close()
 
 
-class Cluster:
+class Cluster(AccountAccess):
     """A simulated cluster, with methods that start and stop nodes and inject faults.
 
     Tests normally receive an instance from the `cluster` decorator. Machines are numbered from 0,

@@ -22,6 +22,7 @@ class Gate:
         self.paused = False
         self.undisturbed_ns = sim.now
         """The simulated time at which a fault last affected the delivery of wake-ups."""
+        self.on_kill: list[Callable[[], object]] = []
         self._delay = 0
         self._sim = sim
         self._waiting: deque[tuple[Callable[[], object], bool]] = deque()
@@ -71,4 +72,6 @@ class Gate:
 
     def kill(self) -> None:
         self.dead = True
+        while self.on_kill:
+            self.on_kill.pop()()
         self.resume()
