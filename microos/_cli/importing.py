@@ -11,9 +11,24 @@ from typing import Any
 
 from microos.errors import SettingsError
 
+LAUNCHERS = ("microos", "trio", "asyncio", "importlib", "contextlib", "concurrent")
+"""The packages through which application code is reached."""
+
 
 class TargetImportError(Exception):
     """A target's module raised an exception. The message is the traceback."""
+
+
+def format_failure(error: BaseException) -> str:
+    """Return an exception's traceback, without the frames that lead up to the application's."""
+    frames = error.__traceback__
+    while frames is not None:
+        if str(frames.tb_frame.f_globals.get("__name__")).partition(".")[0] not in LAUNCHERS:
+            break
+        frames = frames.tb_next
+    if frames is None and not isinstance(error, SyntaxError):
+        frames = error.__traceback__
+    return "".join(traceback.format_exception(type(error), error, frames))
 
 
 def split_target(target: str) -> tuple[str, str]:
@@ -52,13 +67,7 @@ def import_target(target: str, kind: str, is_valid: Callable[[Any], bool]) -> An
             problem = f"there is no module named {error.name!r} in {directory} or on Python's path"
             remedy = "check the spelling, change the directory, or install the package"
             raise SettingsError([f"{target}: {problem}; {remedy}"]) from None
-        explained = traceback.TracebackException.from_exception(error)
-        explained.stack[:] = [
-            frame
-            for frame in explained.stack
-            if frame.filename != __file__ and "importlib" not in frame.filename
-        ]
-        raise TargetImportError(f"cannot import {name}:\n{''.join(explained.format())}") from None
+        raise TargetImportError(f"cannot import {name}:\n{format_failure(error)}") from None
     problem = ""
     try:
         for part in attribute.split("."):

@@ -10,7 +10,6 @@ import argparse
 import logging
 import sys
 import threading
-import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from microos._base.types import Address
 from microos._cli import daemon
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
-from microos._cli.importing import TargetImportError, import_target, split_target
+from microos._cli.importing import TargetImportError, format_failure, import_target, split_target
 from microos._cli.signals import STOP_SIGNALS, StopRequests
 from microos._cli.supervisor import (
     EXIT_TIMEOUT,
@@ -163,7 +162,7 @@ class ServiceProcess:
         except Exception as error:
             if isinstance(error, MicroosError) and not hasattr(error, "__notes__"):
                 return report_error(PROGRAM, error)
-            traceback.print_exception(error)
+            sys.stderr.write(format_failure(error))
             return 1
         finally:
             uninstall()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from contextvars import Context
-from functools import partial
 from inspect import isasyncgenfunction
 from traceback import format_exception
 from typing import Any
@@ -14,7 +12,6 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.contexts import in_context
 from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._cluster.calls.incoming import Handler, IncomingCall
 from microos._cluster.kernel import Kernel
@@ -118,9 +115,7 @@ class _RunningHook:
         self._run: Callable[[], Awaitable[None]] = runner.adapter.adapt(run, is_handler=False)
 
     async def start(self) -> None:
-        context = Context()
-        context.run(set_hosting_node, self._node)
-        self._kernel.tasks.spawn(partial(self._supervise, context))
+        self._kernel.tasks.spawn(self._supervise)
         await self._settled.wait()
         if self._error is not None:
             raise self._error
@@ -142,13 +137,11 @@ class _RunningHook:
         self._settled.set()
         await self._resumed.wait()
 
-    async def _supervise(self, context: Context) -> None:
-        async def run() -> None:
-            await self._run()
-
+    async def _supervise(self) -> None:
+        set_hosting_node(self._node)
         try:
             with self._scope:
-                await in_context(context, run())
+                await self._run()
         except Exception as error:
             self._error = error
             with suppress(AttributeError):  # The exception may be a frozen dataclass.
