@@ -15,6 +15,7 @@ REQUIREMENTS = {
     "django": ["django>=5"],
     "fastapi": ["fastapi>=0.115"],
     "flask": ["flask>=3"],
+    "cron": ["cronsim>=2.6", "tzdata>=2024.1"],
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
     "httpx": ["httpx>=0.27"],
     "memcached": ["pymemcache>=4"],

@@ -1,0 +1,96 @@
+"""Cron expressions in a time zone.
+
+cronsim parses an expression and finds the local times that match it. This module converts those to
+instants, following Debian's cron(8) when daylight saving time begins or ends:
+
+| Expression                        | Skipped local time          | Repeated local time |
+|-----------------------------------|-----------------------------|---------------------|
+| fixed time, as in `30 2 * * *`    | when the clocks have jumped | the first time only |
+| minute or hour starts with `*`    | no tick                     | both times          |
+
+cronsim can do this itself, but it exempts expressions with seconds, and near a transition at
+midnight or of half an hour its results depend on where the search starts. Nodes that take over a
+schedule at different times must agree on its ticks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from microos._base.extras import missing_extra
+
+try:
+    from cronsim import CronSim, CronSimError
+except ImportError as error:
+    raise ImportError(missing_extra("@service.cron", "cron")) from error
+
+
+class CronExpression:
+    """The ticks of a cron expression, as Unix times.
+
+    Raises:
+        ValueError: If the expression is invalid or never matches, or the time zone is unknown.
+    """
+
+    def __init__(self, expression: str, timezone: str) -> None:
+        try:
+            self._zone = ZoneInfo(timezone)
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            raise ValueError(
+                f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
+            ) from None
+        try:
+            next(CronSim(expression, datetime(2000, 1, 1)))
+        except (CronSimError, StopIteration) as error:
+            raise ValueError(
+                f"invalid cron expression {expression!r}: {str(error).lower() or 'no date matches'}"
+                "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
+            ) from None
+        self._expression = expression
+        minute, hour = expression.split()[-5:-3]
+        self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
+
+    def next_tick(self, after: float) -> float:
+        """Return the first tick that is later than `after`."""
+        after = math.floor(after)
+        local = self._local_time(after)
+        tick = self._search(after, local, fold=0)
+        if self._is_fixed_time:
+            return tick
+        # If the clocks are about to go back, earlier local times will occur again.
+        repeated = timedelta(seconds=self._instant(local, fold=1) - after)
+        return min(tick, self._search(after, local - repeated, fold=1))
+
+    def ticks(self, after: float, until: float) -> Iterator[float]:
+        """Yield the ticks that are later than `after`, up to and including `until`."""
+        while (after := self.next_tick(after)) <= until:
+            yield after
+
+    def last_tick(self, after: float, until: float) -> float | None:
+        """Return the last of `ticks(after, until)` without enumerating a long interval."""
+        window = 1.0
+        while True:
+            tick = max(self.ticks(max(after, until - window), until), default=None)
+            if tick is not None or until - window <= after:
+                return tick
+            window *= 2
+
+    def _search(self, after: float, start: datetime, fold: int) -> float:
+        for local in CronSim(self._expression, start):
+            while self._is_fixed_time and self._is_skipped(local):
+                local = local.replace(second=0) + timedelta(minutes=1)
+            if not self._is_skipped(local) and (tick := self._instant(local, fold)) > after:
+                return tick
+        return math.inf
+
+    def _is_skipped(self, local: datetime) -> bool:
+        return self._local_time(self._instant(local, fold=0)) != local
+
+    def _instant(self, local: datetime, fold: int) -> float:
+        return local.replace(tzinfo=self._zone, fold=fold).timestamp()
+
+    def _local_time(self, instant: float) -> datetime:
+        return datetime.fromtimestamp(instant, self._zone).replace(tzinfo=None, fold=0)
