@@ -414,6 +414,12 @@ TASK_NAME_LENGTH = 115
 """With its prefix, a task's name must be a valid name for a consumer group."""
 
 TASK_CONCURRENCY_MAX = 4096
+TASKS_LISTED_MAX = 500
+
+SCHEDULES_MAX = 1000
+CRON_EXPRESSION_LENGTH = 256
+CRON_MISSED_MAX = 1000
+"""The number of missed ticks that are counted after one outage."""
 
 
 # Authentication and authorization.

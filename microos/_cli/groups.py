@@ -13,7 +13,7 @@ SECTIONS = {
         "Cluster": "overview status members doctor top console ring leave",
         "Service": "services health schema call route forget",
         "Data": "config kv db",
-        "Messaging": "publish subscribe event",
+        "Messaging": "publish subscribe event task",
         "Coordination": "lock leader locks unlock",
         "Observability": "logs log metrics traces trace",
         "Security": "account token policy audit cluster keygen",
@@ -39,6 +39,7 @@ SECTIONS = {
     "log": {"Write": "level"},
     "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},
     "ring": {"Read": "show", "Write": "force-remove"},
+    "task": {"Read": "list show schedules", "Write": "cancel retry"},
     "token": {"Token": "issue show revoke", "Key": "rotate"},
 }
 """For each group, the headings of its help and the commands listed under each heading."""

@@ -85,6 +85,7 @@ if TYPE_CHECKING:
     from microos.kv._kv import Kv
     from microos.monitor._engine import HealthEngine
     from microos.sync._lock import Sync
+    from microos.task._inspector import TaskInspector
     from microos.task._tasks import Tasks
 
 P = ParamSpec("P")
@@ -156,6 +157,12 @@ def _load_tasks(node: Node) -> Callable[[], Tasks]:
     return lambda: Tasks(node._kernel, node.event)
 
 
+def _load_task_inspector(node: Node) -> Callable[[], TaskInspector]:
+    from microos.task._inspector import TaskInspector
+
+    return lambda: TaskInspector(node.tasks._store, node.sync._machine, node.discovery)
+
+
 def _load_db(node: Node) -> Callable[[], Databases]:
     from microos.db._databases import Databases
 
@@ -223,6 +230,7 @@ class Node(Handle):
     """Health checks for services and nodes."""
     _messages = deferred(_load_messages)
     _health = deferred(_load_health)
+    _task_inspector = deferred(_load_task_inspector)
 
     def __init__(
         self,
@@ -335,7 +343,7 @@ class Node(Handle):
         }
         self._auth = AuthDriver(kernel, settings.auth, kernel.name, names)
         if not settings.client:
-            _ = self.sync, self.kv, self.auth, self.event, self.tasks, self.db
+            _ = self.sync, self.kv, self.auth, self.event, self.tasks, self._task_inspector, self.db
         elif settings.event.backend:
             _ = self.event  # Report an unusable backend now rather than at the first event.
         if settings.ring.participate:
@@ -356,6 +364,10 @@ class Node(Handle):
             for endpoint, durable in service._durable_subscribers:
                 add = self.tasks._add_worker if endpoint.is_task else self.event._add_consumer
                 add(durable, host.subscriber(endpoint))
+        if schedules := [each for service in services for each in service._schedules]:
+            from microos.task._cron import start_schedules  # It needs an extra.
+
+            start_schedules(self._task_inspector, self.sync, schedules)
 
     def _serve_builtin(self, service: Service) -> None:
         """Start serving a built-in service on the running node."""

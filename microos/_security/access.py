@@ -86,6 +86,7 @@ PLATFORM_SCOPES = (
             "ring",
             "route",
             "service",
+            "task",
         )
         for permission in ("read", "write")
     ),

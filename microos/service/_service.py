@@ -21,10 +21,12 @@ Each decorator returns the original function, so tests can call it directly. An 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from datetime import datetime
 from inspect import isasyncgenfunction, isgeneratorfunction, signature
+from math import inf
 from numbers import Real
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeVar, get_origin, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_origin, overload
 
 import msgspec
 
@@ -52,6 +54,7 @@ from microos.service._types import is_async
 from microos.sync._leader_task import LeaderTask
 
 if TYPE_CHECKING:
+    from microos.service._cron_schedule import CronSchedule
     from microos.service._lifespan import Resource
 
 V = TypeVar("V")
@@ -191,6 +194,7 @@ class Service:
         self._subscriptions: dict[str, Subscription] = {}
         self._durable: dict[str, DurableSubscription] = {}
         """The durable subscriptions, keyed by function name."""
+        self._schedules: list[tuple[Endpoint, CronSchedule]] = []
         self._checks: dict[str, HealthCheck] = {}
         self._leader_tasks: dict[str, LeaderTask] = {}
         self._resources: list[Resource[Any]] = []
@@ -550,6 +554,63 @@ class Service:
             return function
 
         return declare if function is None else declare(function)
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        timezone: str = "UTC",
+        overlap: Literal["skip", "allow"] = "skip",
+        catch_up: float = inf,
+        attempts: int = ATTEMPTS,
+        timeout: float = TASK_TIMEOUT,
+    ) -> Callable[[H], H]:
+        """Return a decorator that declares a task and enqueues it on a schedule.
+
+        Each tick is enqueued once in the whole cluster, and then runs at least once, like any other
+        task. The function takes either no arguments or the tick, as a `datetime` in UTC. Requires
+        the `cron` extra.
+
+        Args:
+            expression: A crontab(5) expression, `MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK`,
+                optionally preceded by a field for the second.
+            timezone: The IANA name of the expression's time zone. Defaults to `"UTC"`. A fixed time
+                of day runs once even if daylight saving time skips or repeats it.
+            overlap: What to do with a tick while the previous run is unfinished: `"skip"` it, which
+                is the default, or `"allow"` both to run.
+            catch_up: How many seconds late a tick may be enqueued, at least 10. After an outage,
+                only the last missed tick runs. By default it runs however late it is.
+            attempts: As for `task`. Defaults to 20.
+            timeout: As for `task`. Defaults to 600 seconds.
+
+        Raises:
+            TypeError: If the function isn't a valid task, or has other parameters.
+            ValueError: If the expression, the time zone or another option is invalid.
+            ImportError: If the `cron` extra isn't installed.
+
+        Example:
+            >>> from datetime import datetime
+            >>> reports = microos.Service("reports")
+            >>> @reports.cron("0 3 * * *", timezone="Europe/Berlin")
+            ... async def close_books(tick: datetime) -> None:
+            ...     print(f"closing the books at {tick}")
+        """
+        from microos.service._cron_schedule import CronSchedule  # It needs the extra.
+
+        schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
+        declare_task = self.task(attempts=attempts, timeout=timeout)
+
+        def declare(function: H) -> H:
+            endpoint = _TaskEndpoint(self.name, function, internal=True, timeout=timeout)
+            if [each.kind for each in endpoint.parameters] not in ([], [datetime]):
+                raise TypeError(
+                    f"{endpoint.name}: a cron task takes no parameters, or only the tick (datetime)"
+                )
+            declare_task(function)
+            self._schedules.append((endpoint, schedule))
+            return function
+
+        return declare
 
     def _require_between_one_and(self, maximum: int, option: str, value: int) -> None:
         require_count(option, value)

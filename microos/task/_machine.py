@@ -48,6 +48,7 @@ from microos.task._record import (
     UnixTime,
     decode_task,
 )
+from microos.task._schedules import AdvanceSchedule, ScheduleRecord
 
 NUMBER = 13
 
@@ -166,9 +167,10 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     evicted: Number = 0
     ids: list[str] = []
     records: list[bytes] = []
+    schedules: dict[str, ScheduleRecord] = {}
 
 
-Command = TaskBatch | AdvanceTasks
+Command = TaskBatch | AdvanceTasks | AdvanceSchedule
 
 
 class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
@@ -194,6 +196,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """The number of bytes that count against the quota."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by name and state, excluding delayed events."""
+        self.schedules = dict(state.schedules)
         self._records: dict[str, bytes] = {}
         self._scheduled: Any = SortedList()
         self._delivering: dict[str, Any] = {}
@@ -219,9 +222,14 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self.evicted,
             list(self._records),
             list(self._records.values()),
+            dict(self.schedules),
         )
 
     def authorize(self, command: Command, access: Authorizer) -> None:
+        if isinstance(command, AdvanceSchedule):
+            if not access.runs(command.name.rpartition(".")[0]):
+                access.reject(f"schedule {command.name!r}", "only its own service may run it")
+            return None
         if not (isinstance(command, TaskBatch) and command.operations):
             return super().authorize(command, access)
         for each in command.operations:
@@ -247,6 +255,8 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         try:
             if isinstance(command, TaskBatch):
                 return TaskVerdicts(tuple(self._apply(op, session) for op in command.operations))
+            if isinstance(command, AdvanceSchedule):
+                return TaskVerdicts((self._advance_schedule(command),))
             self._advance(command)
             return TaskVerdicts()
         finally:
@@ -372,6 +382,37 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                     break
                 self._store(_id_of(entry), None)
 
+    def _advance_schedule(self, command: AdvanceSchedule) -> Verdict:
+        """Move a schedule's cursor. The verdict is `failed` if its run would have overlapped."""
+        name, run, stored = command.name, command.run, self.schedules.get(command.name)
+        if command.expected_cursor != (stored and stored.cursor):
+            return "ignored"
+        if stored is None:
+            self.schedules = {k: v for k, v in self.schedules.items() if not v.has_expired(self._now)}
+            if len(self.schedules) >= limits.SCHEDULES_MAX:
+                return "full"
+            stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
+        verdict: Verdict = "done"
+        if run is not None:
+            last = self.get(stored.last_run)
+            if command.spec.overlap == "skip" and last and last.state not in FINISHED:
+                verdict = "failed"
+            else:
+                # The cursor prevents duplicates, so a full quota may evict the result.
+                task = TaskRecord(name, 0, run.arguments, run.span, command.cursor, 0.0, False)
+                verdict = self._add(run.id, task)
+            if verdict == "full":
+                return verdict
+        self.schedules[name] = ScheduleRecord(
+            command.spec,
+            command.cursor,
+            command.next_tick,
+            run.id if run and verdict == "done" else stored.last_run,
+            stored.missed + command.missed + (verdict == "conflict"),
+            stored.overlapped + (verdict == "failed"),
+        )
+        return verdict
+
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
@@ -445,6 +486,10 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def get(self, id: str) -> TaskRecord | None:
         data = self._records.get(id)
         return None if data is None else decode_task(data)
+
+    def newest_first(self) -> list[str]:
+        """Return all IDs, starting with the one that was enqueued last."""
+        return list(reversed(self._records))
 
     @property
     def next_due(self) -> float:

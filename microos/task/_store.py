@@ -23,7 +23,7 @@ from microos.event._group_machine import GroupMachine
 from microos.event._store import in_batches
 from microos.event._topic import TASK_PREFIX
 from microos.task._machine import TaskBatch, TaskMachine, TaskOperation, TasksChanged, Verdict
-from microos.task._record import FINISHED, TaskId, TaskStatus
+from microos.task._record import FINISHED, TaskId, TaskRecord, TaskStatus
 
 POLL_WAIT = 10.0
 """Seconds after which a long poll returns even though its task hasn't finished."""
@@ -155,6 +155,12 @@ class TaskStore:
         group = self._groups.groups.get(TASK_PREFIX + name)
         return group is not None and bool(group.consumers)
 
+    def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
+        status = task.status(id)
+        if status.state in ("queued", "retrying") and not self.has_workers(task.name):
+            return msgspec.structs.replace(status, error=no_worker_message(task.name))
+        return status
+
     def wake(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
@@ -184,9 +190,7 @@ class TaskStore:
             task = self.machine.get(lookup.id) or task
         if task is None:
             return None
-        status = task.status(lookup.id)
-        if status.state in ("queued", "retrying") and not self.has_workers(task.name):
-            status = msgspec.structs.replace(status, error=no_worker_message(task.name))
+        status = self.status_of(lookup.id, task)
         return FoundTask(status, b"" if lookup.wait is None else task.result or task.error)
 
     async def _wait_finished(self, id: str, wait: float) -> None:

@@ -299,6 +299,9 @@ policy deny kv.read/carts
 policy remove {number} --yes
 policy mode off
 audit
+task list
+task list mailer.send --state failed
+task schedules
 keygen
 backup {file}
 """
@@ -313,6 +316,7 @@ WITH_OWN_TESTS = {
     *("unlock", "forget service", "forget node"),  # These need a stuck lock or an outage.
     # These need failed events.
     *(f"event {name}" for name in ("failing", "dead-letters", "retry-one", "skip", "discard")),
+    *("task show", "task cancel", "task retry"),  # These need a task.
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.

@@ -371,6 +371,7 @@ def _dependencies(node: Node, now: float) -> dict[str, Any]:
     return {
         "ring": (cluster, node.kv._ring().revision),
         "locks": (cluster, status.raft_applied_index, now // TRAFFIC_INTERVAL),  # Leases age.
+        **dict.fromkeys(("tasks", "task-counts", "schedules"), (cluster, now // TRAFFIC_INTERVAL)),
         **dict.fromkeys(replicated, (cluster, status.raft_applied_index)),
         **dict.fromkeys(
             (*traffic, "store", "databases", "groups"), (cluster, now // TRAFFIC_INTERVAL)

@@ -15,6 +15,7 @@ const GROUPS = [
     { id: "traces", label: "Traces", key: "t" },
     { id: "logs", label: "Logs", key: "l" },
     { id: "events", label: "Events", key: "e" },
+    { id: "tasks", label: "Tasks", key: "j" },
     { id: "metrics", label: "Metrics", key: "m" },
   ],
   [

@@ -41,7 +41,7 @@ pytestmark = [
 
 VIEWS = (
     *("overview", "services", "services/orders", "nodes", "traces", "logs", "events"),
-    *("metrics", "config", "locks", "store", "databases", "access"),
+    *("tasks", "metrics", "config", "locks", "store", "databases", "access"),
 )
 
 HOSTILE_VIEWS = ("logs", "events", "config", "store", "databases")
@@ -513,6 +513,29 @@ def test_locks_show_the_state_of_their_holders(console: Console) -> None:
             icon = page.get_by_role("row", name=f"of-{node}").get_by_role("img")
             expect(icon).to_have_attribute("aria-label", state)
         expect(page.locator("main .note.warn")).to_contain_text(["departed has left"])
+
+
+def test_tasks_can_be_filtered_and_opened(console: Console) -> None:
+    task = {"id": "o/1", "name": "mailer.send", "state": "failed", "attempts": 3, "due": NOW}
+    counts = {"name": "mailer.send", "has_workers": False, "queued": 2, "retrying": 0, "failed": 1}
+    schedule = {"name": "mailer.digest", "expression": "0 3 * * *", "timezone": "UTC"}
+    schedule_state = {"state": "active", "next_tick": NOW, "missed": 0, "overlapped": 0}
+    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
+        serve(page, "task-counts", [counts])
+        serve(page, "schedules", [schedule | schedule_state])
+        serve(page, r"tasks\?.*state=failed", [task])
+        serve(page, "tasks/o%2F1", task | {"arguments_json": '["ann"]', "error": "KeyError"})
+
+        show(page, "tasks")
+
+        expect(page.get_by_role("row", name="mailer.digest")).to_contain_text("0 3 * * * (UTC)")
+        expect(page.locator("main .note.warn")).to_contain_text("mailer.send has no workers")
+        page.get_by_role("link", name="1", exact=True).click()
+        page.get_by_role("link", name="o/1").click()
+        expect(page.get_by_role("dialog").locator("dd")).to_contain_text(['["ann"]', "KeyError"])
+        page.get_by_role("button", name="Close").click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        expect(page.get_by_role("link", name="o/1")).to_be_visible()
 
 
 NOW = 1_800_000_000

@@ -1,4 +1,4 @@
-"""Cron expressions in a time zone.
+"""The schedules that `Service.cron` declares, and their ticks.
 
 cronsim parses an expression and finds the local times that match it. This module converts those to
 instants, following Debian's cron(8) when daylight saving time begins or ends:
@@ -18,14 +18,57 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from typing import Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from microos._base import limits
+from microos._base.arguments import require_seconds, require_str
 from microos._base.extras import missing_extra
 
 try:
     from cronsim import CronSim, CronSimError
 except ImportError as error:
     raise ImportError(missing_extra("@service.cron", "cron")) from error
+
+CATCH_UP_MIN = 10.0
+"""Even an ordinary failover can delay a tick by this many seconds."""
+
+
+class CronSchedule:
+    """The validated options of `Service.cron`."""
+
+    def __init__(
+        self,
+        service: str,
+        expression: str,
+        timezone: str,
+        overlap: Literal["skip", "allow"],
+        catch_up: float,
+    ) -> None:
+        if not isinstance(expression, str):
+            raise TypeError(
+                f'{service}: @service.cron requires a cron expression, such as "0 3 * * *"'
+            )
+        require_str("timezone", timezone)
+        require_seconds("catch_up", catch_up)
+        if overlap not in ("skip", "allow"):
+            raise ValueError(f'{service}: overlap must be "skip" or "allow", got {overlap!r}')
+        if not catch_up >= CATCH_UP_MIN:
+            raise ValueError(
+                f"{service}: catch_up must be at least {CATCH_UP_MIN:g} seconds, got {catch_up}"
+            )
+        if len(expression) > limits.CRON_EXPRESSION_LENGTH:
+            raise ValueError(
+                f"{service}: a cron expression may have {limits.CRON_EXPRESSION_LENGTH} "
+                "characters; use ranges and steps to shorten it"
+            )
+        try:
+            CronExpression(expression, timezone)
+        except ValueError as error:
+            raise ValueError(f"{service}: {error}") from None
+        self.expression, self.timezone = expression, timezone
+        self.overlap: Literal["skip", "allow"] = overlap
+        self.catch_up = float(catch_up)
 
 
 class CronExpression:

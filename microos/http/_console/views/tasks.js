@@ -1,0 +1,211 @@
+// Tasks: cron schedules, counts by function, the latest tasks, and the details of one task.
+import { useState } from "preact/hooks";
+import * as api from "../api.js";
+import { parseRoute, useFilters, useScope } from "../context.js";
+import { formatAge, formatNumber, formatSeconds } from "../format.js";
+import { html } from "../html.js";
+import { useApi } from "../live.js";
+import { Page } from "../page.js";
+import { Dialog, EmptyState, ErrorMessage, LoadWarning, NameSelect } from "../widgets.js";
+
+const WAITING = ["scheduled", "queued", "retrying"];
+const STATES = [...WAITING, "running", "succeeded", "failed", "cancelled"];
+const LEVELS = { retrying: "warn", failed: "error", stopped: "warn" };
+const EXAMPLE = "await node.tasks.enqueue(send_mail, order, delay=3600)";
+
+const linkTo = (filters) => `#/tasks?${new URLSearchParams(filters)}`;
+const capitalize = (word) => word[0].toUpperCase() + word.slice(1);
+
+function formatRelative(unixTime) {
+  const seconds = unixTime - Date.now() / 1000;
+  return seconds > 0 ? `in ${formatSeconds(seconds)}` : formatAge(1000 * unixTime);
+}
+
+// `columns` is a list of [heading, class, function that renders a row's cell].
+function Table({ title, columns, rows }) {
+  const renderHeading = ([heading, kind]) => html`
+    <th class=${kind}>${heading}</th>
+  `;
+  const renderRow = (row) => html`
+    <tr key=${row.id ?? row.name}>
+      ${columns.map(
+        ([, kind, render]) => html`
+          <td class=${kind}>${render(row)}</td>
+        `,
+      )}
+    </tr>
+  `;
+  return html`
+    <section class="sec">
+      <h2>${title}</h2>
+      <table>
+        <thead><tr>${columns.map(renderHeading)}</tr></thead>
+        <tbody>${rows.map(renderRow)}</tbody>
+      </table>
+    </section>
+  `;
+}
+
+const link = (filters, text) => html`
+  <a class="link break ${LEVELS[text] ?? ""}" href=${linkTo(filters)}>${text}</a>
+`;
+const stateOf = ({ state }) => html`
+  <span class=${LEVELS[state]}>${state}</span>
+`;
+
+const SCHEDULE_COLUMNS = [
+  ["Task", "", ({ name }) => link({ name }, name)],
+  ["Schedule", "mid", ({ expression, timezone }) => `${expression} (${timezone})`],
+  ["State", "", stateOf],
+  ["Next tick", "", (row) => row.state !== "removed" && formatRelative(row.next_tick)],
+  ["Last run", "mid", (row) => row.last_state && link({ id: row.last_run }, row.last_state)],
+  ["Missed", "n mid", (row) => formatNumber(row.missed)],
+  ["Overlapped", "n mid", (row) => formatNumber(row.overlapped)],
+];
+
+const COUNT_COLUMNS = [
+  ["Task", "", ({ name }) => link({ name }, name)],
+  ...STATES.map((state) => [
+    capitalize(state),
+    ["queued", "failed"].includes(state) ? "n" : "n mid",
+    (row) => (row[state] ? link({ name: row.name, state }, formatNumber(row[state])) : 0),
+  ]),
+];
+
+function TaskDialog({ id, onClose }) {
+  const path = `/tasks/${encodeURIComponent(id)}`;
+  const reply = useApi(path);
+  const canWrite = useScope("microos:task:write");
+  const [{ pending, error }, setRequest] = useState({});
+  const task = reply.data ?? {};
+  const send = (action) => {
+    setRequest({ pending: true });
+    api
+      .send("POST", `${path}/${action}`, {})
+      .then(
+        () => setRequest({}),
+        (error) => setRequest({ error }),
+      )
+      .then(reply.retry);
+  };
+  const button = (action) => html`
+    <button class="btn primary" disabled=${pending} onClick=${() => send(action)}>
+      ${capitalize(action)} task
+    </button>
+  `;
+  const traceLink = html`
+    <a class="link" href="#/traces/${task.trace}">Open trace</a>
+  `;
+  const fields = [
+    ["Task", task.name],
+    ["State", task.state && stateOf(task)],
+    ["Attempts", task.attempts],
+    ...["enqueued", "due", "finished"].map((time) => [
+      capitalize(time),
+      task[time] && formatRelative(task[time]),
+    ]),
+    ["Arguments", task.arguments_json, "mono"],
+    ["Result", task.result_json, "mono"],
+    ["Error", task.error, "mono error"],
+    ["Trace", task.trace && traceLink],
+  ];
+  const renderField = ([label, value, kind = ""]) => html`
+    <dt>${label}</dt>
+    <dd class="break ${kind}">${value}</dd>
+  `;
+  return html`
+    <${Dialog} label="Task ${id}" onClose=${onClose}>
+      <div class="stack" style="padding:1.25rem">
+        <h2 class="break">Task ${id}</h2>
+        <${LoadWarning} error=${reply.error} />
+        <dl class="kv">${fields.filter(([, value]) => value).map(renderField)}</dl>
+        ${
+          error &&
+          html`
+            <${ErrorMessage} error=${error} />
+          `
+        }
+        <div class="row" style="justify-content:flex-end">
+          <button class="btn" onClick=${onClose}>Close</button>
+          ${canWrite && WAITING.includes(task.state) && button("cancel")}
+          ${canWrite && task.state === "failed" && button("retry")}
+        </div>
+      </div>
+    <//>
+  `;
+}
+
+function Overview({ counts, filters }) {
+  const schedules = useApi("/schedules");
+  const tasks = useApi(`/tasks?${new URLSearchParams(filters)}`);
+  if (!counts.length && !schedules.data?.length)
+    return html`
+      <${EmptyState} title="No tasks yet" example=${EXAMPLE}>
+        Tasks appear here from when they are enqueued until their results expire.
+      <//>
+    `;
+  const taskColumns = [
+    ["ID", "", ({ id }) => link({ ...filters, id }, id)],
+    ["Task", "mid", ({ name }) => name],
+    ["State", "", stateOf],
+    ["Attempts", "n mid", ({ attempts }) => attempts],
+    ["Due", "", ({ due }) => formatRelative(due)],
+    ["Last error", "mid break", ({ error }) => error],
+  ];
+  const renderWarning = ({ name }) => html`
+    <p class="note warn">
+      <b>${name}</b>
+      ${" "}has no workers. Its tasks wait until a service that declares it starts.
+    </p>
+  `;
+  const table = (title, columns, rows) =>
+    rows?.length > 0 &&
+    html`
+      <${Table} title=${title} columns=${columns} rows=${rows} />
+    `;
+  const noMatch = html`
+    <p class="dim">No tasks match.</p>
+  `;
+  return html`
+    <div class="stack" style="gap:2rem">
+      <${LoadWarning} error=${tasks.error ?? schedules.error} />
+      ${counts.filter((row) => !row.has_workers && row.queued + row.retrying).map(renderWarning)}
+      ${table("Schedules", SCHEDULE_COLUMNS, schedules.data)}
+      ${table("Tasks by state", COUNT_COLUMNS, counts)}
+      ${table("Latest tasks", taskColumns, tasks.data) || (tasks.data && noMatch)}
+    </div>
+  `;
+}
+
+export default function Tasks() {
+  const reply = useApi("/task-counts");
+  const [query, setFilter] = useFilters();
+  const filters = Object.fromEntries([...query].filter(([key]) => ["name", "state"].includes(key)));
+  const id = query.get("id");
+  // The dialog also closes when a link leads to another view, which must not be undone.
+  const closeDialog = () => parseRoute(location.hash).query.get("id") === id && setFilter("id", "");
+  const select = (key, label, items) => html`
+    <${NameSelect}
+      label=${label}
+      any="All ${label.toLowerCase()}s"
+      items=${items}
+      value=${filters[key]}
+      onChange=${(value) => setFilter(key, value)}
+    />
+  `;
+  const states = STATES.map((name) => ({ name }));
+  const tools = [select("name", "Task", reply.data), select("state", "State", states)];
+  return html`
+    <${Page} title="Tasks" reply=${reply} tools=${tools}>
+      ${(counts) => html`
+        <${Overview} counts=${counts} filters=${filters} />
+      `}
+    <//>
+    ${
+      id &&
+      html`
+        <${TaskDialog} key=${id} id=${id} onClose=${closeDialog} />
+      `
+    }
+  `;
+}

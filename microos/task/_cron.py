@@ -1,0 +1,169 @@
+"""Enqueues the ticks of a cron schedule, on the one instance of its service that is elected.
+
+    read the schedule and the leader's clock ─▶ `AdvanceSchedule` ─▶ sleep until the next tick ─┐
+                    ▲                                                                           │
+                    └───────────────────────────────────────────────────────────────────────────┘
+
+The election only decides whose declaration is in force while a deployment changes it. The cursor
+(`_schedules.py`) is what prevents duplicates. Daemons therefore need neither the application's code
+nor a time zone database, and a schedule ends when no running instance declares it any longer.
+
+The stored declaration remains in force until it is replaced, so a new version first settles the
+ticks that its predecessor left behind, and its own expression never applies retroactively.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from itertools import islice
+
+import msgspec
+
+from microos._base import limits
+from microos._base.backoff import Backoff
+from microos._telemetry.span_recorder import INTERNAL
+from microos.errors import LimitError, UnavailableError, UncertainError
+from microos.service._cron_schedule import CronExpression, CronSchedule
+from microos.service._endpoint import Endpoint
+from microos.sync._leader_task import LeaderTask, LeaderTasks
+from microos.sync._lock import Lease, Sync
+from microos.task._inspector import TaskInspector
+from microos.task._machine import TaskMachine, Verdict
+from microos.task._record import TIME_MAX
+from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
+
+TIMEOUT = 5.0
+RETRY_BACKOFF = Backoff(0.1, 5.0)
+
+SILENT_FAILURES = 3
+"""The number of consecutive failures that an ordinary Raft election may cause."""
+
+TIMER_MAX = 60.0
+"""The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
+
+CLOCK_CORRECTION = 3 * 3600.0
+"""Like cron(8), a schedule treats a clock that goes back by more seconds than this as corrected.
+
+Otherwise, a clock that was once a year ahead would silence the schedule for a year.
+"""
+
+
+class CronTicksSkipped(msgspec.Struct, frozen=True):
+    """Ticks of a schedule passed without a run."""
+
+    _logged_as = ("warning", "cron_ticks_skipped")
+
+    task: str
+    count: int
+    reason: str
+
+
+class CronStalled(msgspec.Struct, frozen=True):
+    """A schedule can't enqueue its task, and keeps trying."""
+
+    _logged_as = ("warning", "cron_stalled")
+
+    task: str
+    reason: str
+
+
+def start_schedules(
+    inspector: TaskInspector, sync: Sync, declared: Iterable[tuple[Endpoint, CronSchedule]]
+) -> None:
+    """Campaign to run each of the schedules that this node's services declare."""
+    tasks = []
+    for endpoint, each in declared:
+        catch_up = min(each.catch_up, TIME_MAX - 1)
+        spec = ScheduleSpec(each.expression, each.timezone, each.overlap, catch_up)
+        run = _Ticker(inspector, endpoint, spec).run
+        tasks.append((LeaderTask(endpoint.name.rpartition(".")[0], endpoint.function, run), run))
+    LeaderTasks(inspector.kernel, sync, tasks)
+
+
+class _Ticker:
+    """Runs one schedule while this node leads its election."""
+
+    def __init__(
+        self, inspector: TaskInspector, endpoint: Endpoint, spec: ScheduleSpec
+    ) -> None:
+        self._kernel = kernel = inspector.kernel
+        self._clock = kernel.runtime.clock
+        self._inspector = inspector
+        self._endpoint = endpoint
+        self._name = endpoint.name
+        self._spec = spec
+        self._expression = CronExpression(spec.expression, spec.timezone)
+
+    async def run(self, lease: Lease) -> None:
+        failures = 0
+        while True:
+            try:
+                with self._kernel.telemetry.recorder.span(INTERNAL, "task.cron"):
+                    reading = await self._inspector.read_schedule(self._name, TIMEOUT)
+                read_at, stored, now = self._clock.now(), reading.schedule, reading.now
+                # If the lease outlived the read, the command can't overwrite a successor's.
+                lease.check()
+                if stored and stored.cursor > now + CLOCK_CORRECTION:
+                    await self._advance(stored, now)
+                elif not stored or stored.spec != self._spec or stored.next_tick <= now:
+                    await self._advance(stored, max(now, stored.cursor if stored else 0.0))
+                else:
+                    await self._sleep_until(read_at + max(stored.next_tick - now, 0.001))
+                failures = 0
+            except (UnavailableError, UncertainError, LimitError) as error:
+                if failures == SILENT_FAILURES:
+                    self._kernel.runtime.observe("task", CronStalled(self._name, str(error)))
+                await self._sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                failures += 1
+
+    async def _sleep_until(self, at: float) -> None:
+        """Sleep until either the monotonic clock or the wall clock says that it is time."""
+        clock = self._clock
+        wall = clock.wall() + at - clock.now()
+        await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
+        while clock.now() < at and clock.wall() < wall:
+            await clock.sleep_until(min(at, clock.now() + TIMER_MAX))
+
+    async def _advance(self, stored: ScheduleRecord | None, now: float) -> None:
+        tick, missed = self._settle(stored, now) if stored else (None, 0)
+        next_tick = min(self._expression.next_tick(now), TIME_MAX - 1)
+        command = AdvanceSchedule(
+            self._name, stored.cursor if stored else None, self._spec, now, next_tick, missed
+        )
+        verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
+        if verdict == "full":
+            raise LimitError(
+                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, or the "
+                f"cluster already has {limits.SCHEDULES_MAX} schedules"
+            )
+        if missed and verdict != "ignored":
+            self._warn(missed, "no instance of the service could enqueue them in time")
+        if verdict == "failed":
+            self._warn(1, "the previous run hasn't finished")
+        elif verdict == "conflict":
+            self._warn(1, "another task already has the run's ID")
+
+    def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
+        """Return the tick to run, if any, and the number of ticks that won't be run."""
+        try:
+            expression = CronExpression(stored.spec.expression, stored.spec.timezone)
+        except ValueError:  # The previous instance had another time zone database.
+            expression = self._expression
+        count = len([*islice(expression.ticks(stored.cursor, now), limits.CRON_MISSED_MAX)])
+        tick = expression.last_tick(max(stored.cursor, now - self._spec.catch_up), now)
+        return tick, count - (tick is not None)
+
+    async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
+        time = datetime.fromtimestamp(tick, UTC)
+        id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
+        arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
+        with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:
+            run = ScheduledRun(id, arguments, span._encode_event_context())
+            return await self._commit(msgspec.structs.replace(command, run=run))
+
+    async def _commit(self, command: AdvanceSchedule) -> Verdict:
+        return (await self._kernel.log.execute(TaskMachine, command, timeout=TIMEOUT)).verdicts[0]
+
+    def _warn(self, count: int, reason: str) -> None:
+        self._kernel.runtime.observe("task", CronTicksSkipped(self._name, count, reason))
