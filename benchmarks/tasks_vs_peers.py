@@ -219,7 +219,9 @@ def measure_waiting(folder: Path, seconds: float) -> list[Measurement]:
         cpu, memory = idle_cpu_percent(pids, seconds), max(map(private_memory, pids))
     cpu_detail = f"{cpu:.2f}% with {WAITING:,} tasks, {cpu_before:.2f}% without"
     return [
-        Measurement("task.waiting.mb_per_node", memory, 100.0, "MB", f"{memory_before:.0f} without"),
+        Measurement(
+            "task.waiting.mb_per_node", memory, 100.0, "MB", f"{memory_before:.0f} without"
+        ),
         Measurement("task.waiting.cpu_percent", max(0.0, cpu - cpu_before), 0.2, "%", cpu_detail),
     ]
 

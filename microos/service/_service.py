@@ -602,9 +602,14 @@ class Service:
 
         def declare(function: H) -> H:
             endpoint = _TaskEndpoint(self.name, function, internal=True, timeout=timeout)
-            if [each.kind for each in endpoint.parameters] not in ([], [datetime]):
+            kinds = [each.kind for each in endpoint.parameters]
+            is_positional = all(
+                p.kind < p.KEYWORD_ONLY for p in signature(function).parameters.values()
+            )
+            if kinds not in ([], [datetime]) or not is_positional:
                 raise TypeError(
-                    f"{endpoint.name}: a cron task takes no parameters, or only the tick (datetime)"
+                    f"{endpoint.name}: a cron task takes no parameters, or only a positional one "
+                    "for the tick (datetime)"
                 )
             declare_task(function)
             self._schedules.append((endpoint, schedule))

@@ -84,9 +84,7 @@ def start_schedules(
 class _Ticker:
     """Runs one schedule while this node leads its election."""
 
-    def __init__(
-        self, inspector: TaskInspector, endpoint: Endpoint, spec: ScheduleSpec
-    ) -> None:
+    def __init__(self, inspector: TaskInspector, endpoint: Endpoint, spec: ScheduleSpec) -> None:
         self._kernel = kernel = inspector.kernel
         self._clock = kernel.runtime.clock
         self._inspector = inspector

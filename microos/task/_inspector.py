@@ -176,7 +176,9 @@ class TaskInspector:
                 return TaskReading(now, schedule=machine.schedules.get(name))
             case ReadTask(id):
                 task = machine.get(id)
-                return TaskReading(now, record=task, tasks=[self._store.status_of(id, task)] if task else [])
+                return TaskReading(
+                    now, record=task, tasks=[self._store.status_of(id, task)] if task else []
+                )
             case ListTasks():
                 return TaskReading(now, tasks=await self._scan(request))
         schedules = [

@@ -388,7 +388,9 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if command.expected_cursor != (stored and stored.cursor):
             return "ignored"
         if stored is None:
-            self.schedules = {k: v for k, v in self.schedules.items() if not v.has_expired(self._now)}
+            self.schedules = {
+                k: v for k, v in self.schedules.items() if not v.has_expired(self._now)
+            }
             if len(self.schedules) >= limits.SCHEDULES_MAX:
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)

@@ -73,6 +73,7 @@ from microos.ring.epochs import DecommissionOwners
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
 from microos.task._machine import ClaimTask, DelayEvent, ReportTask, TaskBatch, TaskMachine
+from microos.task._schedules import AdvanceSchedule, ScheduleSpec
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
@@ -288,6 +289,9 @@ RESOURCES = [
         [
             lambda node: node.tasks.get(SECRET).status(),
             lambda node: node.tasks.get(SECRET).result(),
+            lambda node: node._task_inspector.summarize(2.0),
+            lambda node: node._task_inspector.search(TASK.name, None, 500, 2.0),
+            lambda node: node._task_inspector.read_task(SECRET, 2.0),
             lambda node: node.event.search(TASK_TOPIC),
             lambda node: node.event.search("microos.task.**"),
         ],
@@ -297,7 +301,11 @@ RESOURCES = [
             lambda node: node.tasks.get(SECRET, TASK).retry(),
             lambda node: node.event.retry(TASK_TOPIC),
         ],
-        {"event.search": {"topic": TASK_TOPIC}},
+        {
+            "event.search": {"topic": TASK_TOPIC},
+            **dict.fromkeys(("task.list", "task.counts", "task.schedules"), {}),
+            **dict.fromkeys(("task.show", "task.cancel", "task.retry"), {"id": SECRET}),
+        },
     ),
     Resource(
         "config",
@@ -509,7 +517,12 @@ def operate(node: Node, operation: Any) -> Any:
     return submit(node, TaskMachine, TaskBatch((operation,)))
 
 
+SCHEDULE = AdvanceSchedule(
+    f"shop.{SECRET}_job", None, ScheduleSpec("0 3 * * *", "UTC", "skip", 10.0), 0.0, 1e11
+)
 WORKER_REQUESTS: list[Probe] = [
+    lambda node: submit(node, TaskMachine, SCHEDULE),
+    lambda node: node._task_inspector.read_schedule(SCHEDULE.name, 2.0),
     lambda node: operate(node, ClaimTask(SECRET, TASK.name, 1, 1, 1, False)),
     lambda node: operate(node, ReportTask(SECRET, TASK.name, 1, 1, "succeeded", 0.0, b"")),
     lambda node: operate(node, DelayEvent(forge_task_event(node), 1.0, False)),
@@ -581,6 +594,10 @@ class Matrix:
         for topic in (SECRET, DEAD, f"{SECRET}-poison"):
             await node.event.topic(topic).publish(SECRET, key="key")
         await node.tasks.enqueue(TASK, SECRET, id=SECRET)
+        await node.tasks.enqueue(
+            microos.remote(SCHEDULE.name, returns=str), id=f"{SECRET}-2", delay=1e6
+        )
+        await submit(node, TaskMachine, SCHEDULE)
         for value in ("", SECRET):
             await node.config.set(SECRET, value)
         await node.config.set("password", SECRET, secret=True)
@@ -851,7 +868,7 @@ def transports(operation: AdminOperation) -> list[type[AdminCaller]]:
 async def invoke(operation: AdminOperation, caller: AdminCaller, arguments: Any) -> Any:
     """Run an operation, and return its result or the items that it streams within a second."""
     items: list[Any] = []
-    if operation.name == "unlock":
+    if operation.name in ("unlock", "task.cancel", "task.retry"):
         with suppress(ConflictError):  # See `force_release`.
             await operation.invoke(caller, arguments)
         return None

@@ -82,3 +82,18 @@ async def test_delayed_events_are_published_when_they_are_due(app: App) -> None:
         received = [await anext(events), await anext(events)]
 
     assert [(event.id, event.value.id) for event in received] == [(ids[0], 1), (ids[1], 2)]
+
+
+async def test_a_cron_task_receives_its_tick(app: App) -> None:
+    reports = Service("reports")
+    ticks: list[datetime] = []
+
+    @reports.cron("* * * * * *", timezone="Europe/Berlin")
+    async def count(tick: datetime) -> None:
+        ticks.append(tick)
+
+    node = await app.open(reports)
+    await app.eventually(lambda: ticks)
+
+    handle = node.tasks.get(f"reports.count@{ticks[0]:%Y-%m-%dT%H:%M:%SZ}")
+    assert await handle.result(timeout=PATIENCE) is None

@@ -228,6 +228,16 @@ def test_the_first_readme_example_responds(folder: Folder) -> None:
     assert "Traceback" not in folder.log
 
 
+def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
+    folder.write(blocks("celery.md", "python"))
+
+    worker = folder.start("microos run jobs:stock")
+
+    assert folder.run("python enqueue.py") == "ordered 5 of book", folder.log
+    worker.send_signal(signal.SIGTERM)
+    assert worker.wait(TIMEOUT) == 0, folder.log
+
+
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
     folder.write(blocks("celery.md", "python"))
     # Use Celery's file system broker instead of Redis, with one directory for input and output.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -42,8 +43,7 @@ class Shop:
         return [shop] * (number in self._machines)
 
     def gaps(self) -> list[int]:
-        ticks = sorted(self.ticks)
-        return [later - earlier for earlier, later in zip(ticks, ticks[1:], strict=False)]
+        return [later - earlier for earlier, later in pairwise(sorted(self.ticks))]
 
 
 async def status(cluster: Cluster, number: int = 0) -> ScheduleStatus:
@@ -143,7 +143,9 @@ def test_after_an_outage_only_the_last_tick_runs_and_only_within_the_catch_up_wi
 
     cluster = run_cluster(scenario, 1, services=shop.services)
 
-    assert [n.what.count for n in cluster.notes if isinstance(n.what, CronTicksSkipped)] == [3 - runs]
+    assert [n.what.count for n in cluster.notes if isinstance(n.what, CronTicksSkipped)] == [
+        3 - runs
+    ]
 
 
 def test_a_schedule_survives_a_clock_that_was_a_year_ahead() -> None:

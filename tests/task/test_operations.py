@@ -47,7 +47,7 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         assert await run("list", name="mailer.digest") == []
         assert await run("show", id="unknown") is None
         shown = await run("show", id="failed")
-        assert (shown["arguments_json"], len(shown["trace"])) == (f"[{1 << 60}]", 32)
+        assert (shown["arguments_json"], len(shown["trace"])) == (f'{{"order":{1 << 60}}}', 32)
         assert "template" in shown["error"]
         (schedule,) = await run("schedules")
         assert (schedule["name"], schedule["state"]) == ("mailer.digest", "active")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
@@ -103,12 +104,20 @@ def _show_task(task: Any, _: Arguments) -> Output:
         yield properties({k.removesuffix("_json"): v for k, v in fields.items() if v != ""})
 
 
-def _as_json(data: bytes) -> str:
+def _by_name(body: Any) -> Any:
+    """Return the arguments in a `SentArguments` by parameter name, or else by position."""
+    sent = body if isinstance(body, dict) else {"p": body}
+    names = dict(enumerate(filter(None, sent.get("n", "").split(","))))
+    named = {names.get(index, index): value for index, value in enumerate(sent.get("p", ()))}
+    return named | sent.get("k", {})
+
+
+def _as_json(data: bytes, convert: Callable[[Any], Any] = lambda value: value) -> str:
     from microos._values import UNTYPED
 
     try:
-        return json_text(to_jsonable(UNTYPED.decode(data))) if data else ""
-    except (RemoteProtocolError, ValueError):
+        return json_text(to_jsonable(convert(UNTYPED.decode(data)))) if data else ""
+    except (RemoteProtocolError, ValueError, TypeError, AttributeError):  # Any client can send it.
         return "(cannot be decoded)"
 
 
@@ -132,7 +141,7 @@ async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
         TaskDetails,
         reading.tasks[0],
         trace=task.span[:16].hex(),
-        arguments_json=_as_json(task.payload),
+        arguments_json=_as_json(task.payload, _by_name),
         result_json=_as_json(task.result),
     )
 
