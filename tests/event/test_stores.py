@@ -393,6 +393,26 @@ async def test_failures_in_redis_can_be_resolved(server: Server) -> None:
 
 @pytest.mark.srv
 @pytest.mark.slow
+async def test_tasks_survive_the_loss_of_their_events_in_redis(server: Server) -> None:
+    mailer = Service("mailer")
+
+    @mailer.task
+    async def send(number: int) -> int:
+        return 2 * number
+
+    async with opened(server.url) as (member, client):
+        handle = await client.tasks.enqueue(send, 1)
+        while not member.tasks._store.machine.awaited_names():
+            await member.tasks._store.changed.wait()
+        member.event._store._client.flushall()  # type: ignore[attr-defined]
+        settings = Settings.local(client=True, event={"backend": server.url})
+        async with microos.open(mailer, seeds=[member.address], settings=settings):
+            assert await handle.result(timeout=60.0) == 2
+            assert await (await client.tasks.enqueue(send, 2, delay=0.01)).result() == 4
+
+
+@pytest.mark.srv
+@pytest.mark.slow
 async def test_events_in_redis_survive_a_restart_of_the_server(server: Server) -> None:
     async with opened(server.url) as (member, client):
         topic = member.event.topic("order.placed", int)
