@@ -16,6 +16,7 @@ from microos._base.codec import Decoder
 from microos._cluster.consensus.queries import MemberQuery
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.discovery._discovery import Discovery
+from microos.errors import NoQuorumError
 from microos.sync._machine import LockMachine
 from microos.sync._messages import LEADERS
 from microos.task._record import TaskId, TaskName, TaskRecord, TaskState, TaskStatus
@@ -101,8 +102,12 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     record: TaskRecord | None = None
 
 
+_decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
+_decode_reading: Decoder[TaskReading] = Decoder(TaskReading)
+
+
 class TaskInspector:
-    """Its methods raise as `MemberQuery.query` does."""
+    """Queries a member's task state. Each method raises as `MemberQuery.query` does."""
 
     def __init__(self, store: TaskStore, locks: LockMachine, discovery: Discovery) -> None:
         self.kernel = kernel = store.kernel
@@ -114,8 +119,8 @@ class TaskInspector:
         self._queries = MemberQuery(
             kernel,
             "microos.task.inspect",
-            Decoder[TaskQuestion](TaskQuestion),
-            Decoder[TaskReading](TaskReading),
+            _decode_question,
+            _decode_reading,
             self._respond,
             authorize=self._authorize,
             redact=self._redact,
@@ -165,6 +170,8 @@ class TaskInspector:
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
+        if not self.kernel.log.has_leader:  # Don't make the scrape wait for the timeout.
+            raise NoQuorumError("tasks cannot be counted because the cluster has no leader")
         return _metrics(await self._queries.query(SummarizeTasks(), self._clock.now() + timeout))
 
     # Request handlers, which run on nodes with a Raft log replica.

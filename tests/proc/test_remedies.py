@@ -98,3 +98,23 @@ def test_a_retired_service_is_listed_until_it_is_forgotten(run: Run, single_node
     run("forget service fax")
 
     assert listed() == []
+
+
+def test_tasks_are_shown_retried_and_cancelled(run: Run, single_node: Process) -> None:
+    mailer, errors = microos.Service("mailer"), [OSError("no mailbox")]
+
+    @mailer.task(attempts=1)
+    def remind(name: str) -> None:
+        if errors:
+            raise errors.pop()
+
+    with blocking.open(mailer, settings=SETTINGS, seeds=[single_node.address], client=True) as node:
+        node.tasks.enqueue(remind, "ann", id="now")
+        node.tasks.enqueue(remind, "bob", id="later", delay=1e6)
+        eventually(lambda: run("task list --state failed"), "the task has failed")
+
+        run("task retry now")
+        run("task cancel later --yes")
+
+        eventually(lambda: run("task show now")["state"] == "succeeded", "the task is retried")
+        assert run("task show later")["state"] == "cancelled"

@@ -124,7 +124,7 @@ def _as_json(data: bytes, convert: Callable[[Any], Any] = lambda value: value) -
 @operation(
     "task.show",
     scope=READ,
-    http="GET /tasks/{id}",
+    http="GET /tasks/{id:path}",
     not_found=lambda task, given: "" if task else f"task {given['id']!r} is unknown or has expired",
     show=_show_task,
 )
@@ -149,7 +149,7 @@ async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
 @operation(
     "task.cancel",
     scope=WRITE,
-    http="POST /tasks/{id}/cancel",
+    http="POST /tasks/{id:path}/cancel",
     confirm="task {id} will never run",
     show="{id} cancelled",
 )
@@ -166,7 +166,9 @@ async def cancel(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
     return Acknowledged()
 
 
-@operation("task.retry", scope=WRITE, http="POST /tasks/{id}/retry", show="{id} enqueued again")
+@operation(
+    "task.retry", scope=WRITE, http="POST /tasks/{id:path}/retry", show="{id} enqueued again"
+)
 async def retry(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
     """Enqueue a failed task again.
 
