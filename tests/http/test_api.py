@@ -290,7 +290,7 @@ def test_responses_match_the_documented_schema(
             assert [each["name"] for each in get("/groups")] == ["refunds"]
             node.tasks.enqueue(microos.remote("mailer.send", returns=None), 7, id="o/1", delay=1e6)
             assert [each["id"] for each in get("/tasks?state=scheduled")] == ["o/1"]
-            assert get("/tasks/o/1")["arguments_json"] == '{"0":7}'
+            assert get("/tasks/o%2F1")["arguments_json"] == '{"0":7}'
             assert (get("/task-counts")[0]["scheduled"], get("/schedules")) == (1, [])
             assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
 
