@@ -1,4 +1,7 @@
-"""HTTP integration: the node's web application, authentication middleware and client adapters."""
+"""HTTP integration: the node's web application, authentication middleware and client adapters.
+
+The modules `fastapi`, `starlette`, `flask`, `django` and `gunicorn` integrate a node with each of them.
+"""
 
 from typing import TYPE_CHECKING
 

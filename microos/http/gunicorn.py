@@ -7,6 +7,8 @@ If you have a `gunicorn.conf.py`, import `post_worker_init` into it instead.
 
 from __future__ import annotations
 
+import sys
+
 from microos._base.exports import dir_of_exports
 from microos.http._frameworks import open_if_available, process_node
 from microos.service._current import lazy_nodes, nodes
@@ -25,7 +27,8 @@ def post_worker_init(worker: object) -> None:
     Args:
         worker: The gunicorn worker, which has loaded a WSGI application.
     """
-    if not (nodes or lazy_nodes):
+    # An ASGI application opens its node later, in its lifespan.
+    if not (nodes or lazy_nodes or "microos.http.starlette" in sys.modules):
         process_node()  # Django's backends need no explicit node.
     for node in list(lazy_nodes):
         open_if_available(node)

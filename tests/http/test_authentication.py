@@ -8,7 +8,6 @@ from contextlib import nullcontext
 from contextvars import Context, copy_context
 from typing import Annotated, Any
 
-import django
 import httpx
 import pytest
 from django.conf import settings as django_settings
@@ -36,6 +35,7 @@ from microos.http._authentication import (
     requires,
 )
 from microos.trace._web import AsgiTracingMiddleware
+from tests.http.django_project import configure_django
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -143,9 +143,8 @@ urlpatterns = [path("take", django_take)]
 
 
 def django_application() -> Get:
-    if not django_settings.configured:
-        django_settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="-")
-        django.setup()
+    configure_django()
+    django_settings.ROOT_URLCONF = __name__
     return through_wsgi(WSGIHandler())
 
 

@@ -97,7 +97,7 @@ GUNICORN_CONFIG = """
 def post_worker_init(worker):
     import shop
 
-    if not hasattr(shop, "lifespan"):
+    if hasattr(shop, "node"):
         shop.node.wait_ready()
         shop.start_reporting()
 """
