@@ -12,6 +12,7 @@ then count as a second signal. A supervised worker therefore aborts only when it
 from __future__ import annotations
 
 import faulthandler
+import gc
 import multiprocessing
 import os
 import signal
@@ -91,6 +92,7 @@ def _run_worker(
         sys.exit(main(link))
     finally:
         exit_soon()
+        gc.freeze()  # Collecting every module at exit takes longer than stopping the node.
 
 
 @dataclass(eq=False)
