@@ -120,7 +120,7 @@ class nodes:
             cluster._identities = await set_up_accounts(node, self._accounts, self._policy)
 
         for node in cluster:
-            yield _run_in(node, _wait_complete(handle_of(node), len(cluster)))
+            yield _run_in(node, wait_discovered(handle_of(node), len(cluster), self._services))
         if self._has_auth:
             yield _run_in(cluster[0], set_up(handle_of(cluster[0])))
             for node in cluster:
@@ -167,13 +167,19 @@ def _run_in(node: Any, coroutine: Coroutine[Any, Any, None]) -> Any:
     return coroutine if handle_of(node) is node else node._front_end.run(coroutine)
 
 
-async def _wait_complete(node: Node, size: int) -> None:
-    """Wait until a node is ready and has discovered all the others."""
+async def wait_discovered(node: Node, size: int, services: tuple[Service, ...]) -> None:
+    """Wait until a node is ready, and has discovered all the others and their services."""
+
+    def discovered() -> int:
+        instances = [len(node.discovery.instances(service.name)) for service in services]
+        return min([node.statistics().members_alive, *instances])
+
     await node.wait_ready(TIMEOUT)
     deadline = trio.current_time() + TIMEOUT
-    while (alive := node.statistics().members_alive) < size:
+    while discovered() < size:
         assert trio.current_time() < deadline, (
-            f"after {TIMEOUT:g} s, node {node.name} sees only {alive} of {size} nodes"
+            f"after {TIMEOUT:g} s, node {node.name} has discovered only {discovered()} of {size} "
+            "nodes with their services; check the log for warnings"
         )
         await trio.sleep(POLL_INTERVAL)
 

@@ -17,6 +17,7 @@ from microos._security.keyring import format_key
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
+from microos.testing._loopback import wait_discovered
 from microos.testing._sim.asyncio_front_end import AsyncioCluster, SimulatedFrontEnd
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster, ClusterMachine
@@ -82,6 +83,8 @@ def cluster(
 
     async def prepare(nodes: Cluster) -> None:
         await nodes.ready()
+        for node in nodes.nodes:
+            await wait_discovered(node, size, services)
         if has_auth:
             nodes._identities = await set_up_accounts(nodes[0], accounts, policy)
             for node in nodes.nodes:

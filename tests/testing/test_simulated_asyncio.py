@@ -152,6 +152,34 @@ async def test_a_lost_lock_interrupts_its_block(nodes: testing.Cluster) -> None:
             await asyncio.Event().wait()
 
 
+def test_lifespans_and_tasks_run_on_virtual_time() -> None:
+    mail = microos.Service("mail")
+
+    @mail.lifespan
+    async def connection() -> AsyncIterator[str]:
+        await asyncio.sleep(1)
+        yield "smtp"
+        await asyncio.sleep(1)
+        log.append("closed")
+
+    @mail.task
+    async def send(to: str) -> str:
+        await asyncio.sleep(3)
+        return f"{connection.get()}:{to}"
+
+    @testing.cluster(3, mail)
+    async def scenario(nodes: testing.Cluster) -> None:
+        assert len(nodes[0].discovery.instances("mail")) == 3
+        handle = await nodes[0].tasks.enqueue(send, "ann", delay=2.0)
+        nodes.crash(1)
+        assert await handle.result(timeout=60.0) == "smtp:ann"
+        await nodes.stop(2)
+
+    scenario()
+
+    assert log == ["closed"]
+
+
 @testing.cluster(1)
 async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) -> None:
     assert sniffio.current_async_library() == "asyncio"
