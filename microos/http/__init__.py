@@ -1,6 +1,6 @@
 """HTTP integration: the node's web application, authentication middleware and client adapters.
 
-The modules `fastapi`, `starlette`, `flask`, `django` and `gunicorn` integrate a node with each of them.
+The modules `fastapi`, `starlette`, `flask`, `django` and `gunicorn` are the framework integrations.
 """
 
 from typing import TYPE_CHECKING

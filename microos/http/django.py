@@ -314,6 +314,9 @@ class SessionStore(SessionBase):  # type: ignore[misc]
         >>> SESSION_ENGINE = "microos.http.django"
     """
 
+    modified: bool
+    """Whether the session middleware has to save the session and send its cookie."""
+
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
         self._bucket = _SignedBucket(
