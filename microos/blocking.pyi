@@ -870,12 +870,33 @@ class Tasks:
     def enqueue(
         self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
     ) -> TaskHandle[Any]: ...
+    def with_options(
+        self,
+        *,
+        id: str = ...,
+        delay: float | timedelta | None = ...,
+        at: float | datetime | None = ...,
+        timeout: float = ...,
+    ) -> TaskEnqueuer: ...
     @overload
     def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
     @overload
     def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
     @overload
     def get(self, id: str, task: None = ...) -> TaskHandle[Any]: ...
+
+class TaskEnqueuer:
+    @overload
+    def enqueue(
+        self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    @overload
+    def enqueue(
+        self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    def enqueue(
+        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> TaskHandle[Any]: ...
 
 class TaskHandle(Generic[R]):
     id: str

@@ -470,8 +470,8 @@ class Node(Handle):
                 be an async iterator, whose items are streamed as the handler reads them.
             keywords: The handler's keyword arguments. As a shorthand, the options of `with_options`
                 (`timeout`, `key`, `node`, `version`, `labels` and `fallback`) are accepted here
-                too, unless the handler has a parameter of that name, which takes precedence. Type
-                checkers accept the shorthand only if all arguments are positional.
+                too. A parameter with such a name takes precedence, unless you pass it by position.
+                Type checkers accept the shorthand only if all arguments are positional.
 
         Returns:
             An awaitable for the handler's result or, if the handler is a generator, a `Stream` to
@@ -499,9 +499,7 @@ class Node(Handle):
         contract = contract_of(callee)
         if not keywords:
             return self._start_call(contract, arguments, keywords, (None, None, None), ())
-        options = take_options(contract, keywords, OPTION_NAMES)
-        # Without a signature, only the callee can tell whether these were meant as arguments.
-        assumed = (*options,) if contract.keyword_names is None else ()
+        options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
         return self._start_call(contract, arguments, keywords, call_options(**options), assumed)
 
     @any_thread

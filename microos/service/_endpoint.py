@@ -91,8 +91,10 @@ class TypedContract:
     """
 
     flags = APPLICATION
-    keyword_names: frozenset[str] | None = None
-    """The parameters that accept keyword arguments, or None if the signature is unknown."""
+    positions: Mapping[str, float] | None = None
+    """The position of each parameter that accepts a keyword, or None if the signature is unknown.
+    Keyword-only parameters are at infinity.
+    """
 
     def __init__(
         self,
@@ -251,9 +253,11 @@ class Endpoint(TypedContract):
         """The names of the keyword-only parameters, including the stream parameter."""
         self.invoke = _positionally(handler, self.keyword_only) if self.keyword_only else handler
         """Calls the handler with what `arguments` returns, where keyword-only values come last."""
-        self.keyword_names = frozenset(
-            p.name for p in signature.parameters if not p.is_positional_only
-        )
+        self.positions = {
+            each.name: math.inf if each.is_keyword_only else index
+            for index, each in enumerate(signature.parameters)
+            if not each.is_positional_only
+        }
         self.internal = internal
         self.limit = limit
         self.scope = scope
@@ -446,9 +450,9 @@ class Endpoint(TypedContract):
             index = self._indexes[name]
             if index >= len(positional) and not self.parameters[index].is_positional_only:
                 raise self._mismatch(
-                    f"{self.name}() has a parameter {name!r}, which node.call() took for a call "
-                    "option because the stub declares no parameters; pass options to "
-                    "node.with_options(), and arguments to its call()",
+                    f"{self.name}() has a parameter {name!r}, but the caller took that keyword for "
+                    "an option because its stub declares no parameters; use with_options() to keep "
+                    "options and arguments apart",
                     f"$.{name}",
                 )
         try:

@@ -64,14 +64,23 @@ def call_options(
 
 
 def take_options(
-    contract: TypedContract, keywords: dict[str, Any], names: frozenset[str]
-) -> dict[str, Any]:
-    """Remove and return the keywords that name one of the options but none of the parameters."""
-    options, parameters = {}, contract.keyword_names or ()
+    contract: TypedContract, count: int, keywords: dict[str, Any], names: frozenset[str]
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Remove the options from `keywords`, except for those that a parameter is waiting for.
+
+    Args:
+        count: The number of positional arguments.
+        names: The names of the options.
+
+    Returns:
+        The options, and the `SentArguments.options` that the callee must check because the
+        contract has no signature.
+    """
+    options, positions = {}, contract.positions
     for name in [*keywords]:
-        if name in names and name not in parameters:
+        if name in names and not (positions and positions.get(name, -1) >= count):
             options[name] = keywords.pop(name)
-    return options
+    return options, (*options,) if positions is None else ()
 
 
 class Caller(Handle):

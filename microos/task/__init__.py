@@ -6,8 +6,8 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.task._record import TaskState, TaskStatus
-    from microos.task._tasks import TaskHandle, Tasks
+    from microos.task._tasks import TaskEnqueuer, TaskHandle, Tasks
 
-__all__ = ["TaskHandle", "TaskState", "TaskStatus", "Tasks"]
+__all__ = ["TaskEnqueuer", "TaskHandle", "TaskState", "TaskStatus", "Tasks"]
 
 export_lazily(globals())

@@ -8,8 +8,9 @@ A task is stored first (`_machine.py`). The leader publishes it as an event once
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from math import inf
 from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
 
@@ -36,7 +37,7 @@ from microos.event._topic import DurableSubscription, check_task_name
 from microos.event._transient import MessageSubscriber
 from microos.router._error_classes import restore
 from microos.service._endpoint import Endpoint, TypedContract
-from microos.service._remote import DECLARATION
+from microos.service._remote import DECLARATION, take_options
 from microos.task._machine import CancelTask, DelayEvent, EnqueueTask, RetryTask
 from microos.task._record import FINISHED, TIME_MAX, TaskStatus, decode_error
 from microos.task._store import POLL_WAIT, FoundTask, TaskLookup, TaskStore
@@ -54,8 +55,7 @@ RESPONSE_GRACE = 1.0
 
 ID_BYTES = 12
 
-OPTIONS = {"id": "", "delay": None, "at": None, "timeout": TIMEOUT}
-"""The options of `Tasks.enqueue`, and their defaults."""
+OPTION_NAMES = frozenset({"id", "delay", "at", "timeout"})
 
 
 class Tasks(Handle):
@@ -130,16 +130,10 @@ class Tasks(Handle):
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
             arguments: The function's arguments, at most 256 KiB when encoded.
-            keywords: The function's keyword arguments, and the options `id`, `delay`, `at` and
-                `timeout`. A parameter with such a name takes precedence, unless you pass it by
-                position. Type checkers accept options only if all arguments are positional.
-
-        `id` is an idempotency key of up to 256 characters, unique across all tasks. If a task with
-        this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle and
-        nothing is enqueued. By default a unique ID is generated.
-
-        `delay`, in seconds or as a `timedelta`, or `at`, as Unix time or an aware `datetime`, holds
-        the task back. `timeout` is the number of seconds to wait for it to be stored, 5 by default.
+            keywords: The function's keyword arguments. As a shorthand, the options of
+                `with_options` (`id`, `delay`, `at` and `timeout`) are accepted here too. A
+                parameter with such a name takes precedence, unless you pass it by position. Type
+                checkers accept the shorthand only if all arguments are positional.
 
         Returns:
             A handle for the task's status and result.
@@ -155,12 +149,47 @@ class Tasks(Handle):
             ValueError: If `id`, `delay` or `at` is invalid.
         """
         contract = _contract_of(task)
-        id, delay, at, timeout = _take_options(contract, len(arguments), keywords)
+        options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+        body = contract.encode_call(arguments, keywords, assumed)
+        return await self._enqueue_encoded(contract, body, **options)
+
+    @any_thread
+    def with_options(
+        self,
+        *,
+        id: str = "",
+        delay: float | timedelta | None = None,
+        at: float | datetime | None = None,
+        timeout: float = TIMEOUT,
+    ) -> TaskEnqueuer:
+        """Return a `TaskEnqueuer`, whose `enqueue` method applies these options.
+
+        Args:
+            id: An idempotency key of up to 256 characters, unique across all tasks. If a task with
+                this ID is waiting, or finished less than `task.result_ttl` ago, you get its handle
+                and nothing is enqueued. By default a unique ID is generated.
+            delay: How long to hold the task back after enqueuing it, in seconds or as a
+                `timedelta`. By default it runs as soon as possible.
+            at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
+            timeout: Seconds to wait for the task to be stored. Defaults to 5.
+        """
+        enqueue = partial(self._enqueue_encoded, id=id, delay=delay, at=at, timeout=timeout)
+        return TaskEnqueuer(enqueue)
+
+    @in_caller
+    async def _enqueue_encoded(
+        self,
+        contract: TypedContract,
+        body: bytes,
+        id: str = "",
+        delay: float | timedelta | None = None,
+        at: float | datetime | None = None,
+        timeout: float = TIMEOUT,
+    ) -> TaskHandle[Any]:
         if id != "":
             _check_id(id)
         require_seconds("timeout", timeout)
         due = self._due_time(delay, at)
-        body = contract.encode_call(arguments, keywords)
         if len(body) > limits.TASK_VALUE_MAX:
             raise LimitError(
                 f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
@@ -270,6 +299,49 @@ class Tasks(Handle):
         if at is not None and not at < TIME_MAX:
             raise ValueError(f"`delay` and `at` must be finite and in seconds, got {delay or at}")
         return max(0.0, float(at or 0.0))
+
+
+class TaskEnqueuer(Handle):
+    """Enqueues tasks with a fixed set of options, such as a delay.
+
+    Don't instantiate this class; use `Tasks.with_options`.
+
+    Example:
+        >>> orders = microos.Service("orders")
+        >>> @orders.task
+        ... async def archive(id: int) -> int:
+        ...     return id
+        >>> handle = await node.tasks.with_options(id="archive-7").enqueue(archive, id=7)
+        >>> handle.id, await handle.result()
+        ('archive-7', 7)
+    """
+
+    def __init__(
+        self, enqueue: Callable[[TypedContract, bytes], Awaitable[TaskHandle[Any]]]
+    ) -> None:
+        self._enqueue = enqueue
+
+    @overload
+    async def enqueue(
+        self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    @overload
+    async def enqueue(
+        self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> TaskHandle[R]: ...
+    @in_caller
+    async def enqueue(
+        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
+    ) -> TaskHandle[Any]:
+        """Enqueue a task. The result, errors and cancellation are as for `Tasks.enqueue`.
+
+        Args:
+            task: A function declared with `Service.task`, or a stub from `microos.remote`.
+            arguments: The function's positional arguments.
+            keywords: The function's keyword arguments. None of them is taken for an option.
+        """
+        contract = _contract_of(task)
+        return await self._enqueue(contract, contract.encode_call(arguments, keywords))
 
 
 class TaskHandle(Handle, Generic[R]):
@@ -424,16 +496,6 @@ def _contract_of(task: object) -> TypedContract:
         )
     check_task_name(contract.name)
     return contract
-
-
-def _take_options(contract: TypedContract, positional: int, keywords: dict[str, Any]) -> list[Any]:
-    """Remove the options from `keywords`, and return their values in the order of `OPTIONS`."""
-    parameters = contract.parameters[positional:] if isinstance(contract, Endpoint) else ()
-    taken = [each.name for each in parameters if not each.is_positional_only]
-    return [
-        default if name in taken else keywords.pop(name, default)
-        for name, default in OPTIONS.items()
-    ]
 
 
 def _check_id(id: str) -> None:

@@ -71,8 +71,9 @@ async def test_keywords_reach_the_handler_even_if_they_name_an_option(app: App) 
     assert [n async for n in node.call(scale, by=3, numbers=numbers())] == [3, 6]
     with pytest.raises(NoMemberError):
         await node.with_options(version="2").call(find, key="a")
+    assert await node.call(find, "a", key="affinity") == ["a", 1, 0, 9]
     with pytest.raises(TypeError, match=r"shop\.find\(\) got multiple values for argument 'key'"):
-        await node.call(find, "a", key="b")
+        await node.with_options().call(find, "a", key="b")
     with pytest.raises(RejectedError, match=r"has a parameter 'timeout'.*with_options"):
         await node.call(untyped, "a", timeout=30)
 

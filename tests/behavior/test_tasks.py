@@ -56,6 +56,11 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
         await (await node.tasks.enqueue(bounce, id=7, at="shop")).result(timeout=PATIENCE)
     assert bounced.value.address == "7@shop"
     assert (await node.tasks.enqueue(bounce, 7, at="shop", id="b-1")).id == "b-1"
+    untyped = microos.remote("mailer.bounce", returns=None)
+    named = await node.tasks.with_options(id="b-2").enqueue(untyped, id=8, at="web")
+    assert named.id == "b-2"
+    with pytest.raises(BouncedError, match="8@web"):
+        await named.result(timeout=PATIENCE)
     with pytest.raises(RemoteError, match="KeyError: 'template'"):
         await (await node.tasks.enqueue(microos.remote("mailer.crash", returns=None))).result()
 

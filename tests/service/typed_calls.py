@@ -56,6 +56,11 @@ async def search(key: int, limit: int = 10, skip: int = 0, *, exact: bool = Fals
     return [str(key)] * exact * (limit - skip)
 
 
+@shop.task
+async def archive(id: int, *, force: bool = False) -> int:
+    return id + force
+
+
 @microos.remote("shop.find", idempotent=True)
 async def find(item: str) -> int | None: ...
 
@@ -93,6 +98,9 @@ async def right_with_keywords(node: microos.Node) -> None:
     assert_type(await node.call(microos.remote("shop.left", returns=int), item="a"), int)
     assert_type(await microos.remote("shop.left", returns=int)(item="a"), int)
     assert_type(node.call(export, month="2026-12"), Stream[bytes])
+    later = node.tasks.with_options(id="a", delay=1.0)
+    assert_type(await (await later.enqueue(archive, id=1, force=True)).result(), int)
+    assert_type(await (await node.tasks.enqueue(archive, 1, delay=1.0)).result(), int)
     caller = node.with_options(timeout=1.0, key="a")
     assert_type(await caller.call(search, key=1, exact=True), list[str])
     assert_type(await caller.call(price, "a", count=1), int | None)
@@ -104,6 +112,7 @@ async def wrong_with_keywords(node: microos.Node) -> None:
     await node.call(search, 1, exakt=True)  # type: ignore[call-arg]
     await node.call(search, key="a")  # type: ignore[arg-type, call-arg]
     await node.call(search, 1, 2, 3, True)  # type: ignore[arg-type, call-arg]
+    await node.tasks.with_options().enqueue(archive, id="a")  # type: ignore[arg-type]
     await node.with_options(timeout="1").call(search, 1)  # type: ignore[arg-type]
     await node.with_options().call(search, 1, timeout=1.0)  # type: ignore[call-arg]
 
