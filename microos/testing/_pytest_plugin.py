@@ -44,7 +44,11 @@ class UnmodifiedImports:
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     hook = UnmodifiedImports()
     sys.meta_path.insert(0, hook)
-    early_config.add_cleanup(lambda: hook in sys.meta_path and sys.meta_path.remove(hook))  # type: ignore[arg-type]
+
+    def remove() -> None:
+        sys.meta_path[:] = [each for each in sys.meta_path if each is not hook]
+
+    early_config.add_cleanup(remove)
 
 
 def pytest_configure(config: pytest.Config) -> None:

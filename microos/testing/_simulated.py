@@ -167,7 +167,8 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
         package = name.partition(".")[0]
         if package == "trio":
             return "trio"
-        if inspect.isfunction(value) or inspect.ismethod(value):
+        value = getattr(value, "__func__", None) if inspect.ismethod(value) else value
+        if inspect.isfunction(value):
             todo += filter(None, [getattr(value, "__wrapped__", None)])
             if package != "microos" and value.__code__ not in seen:
                 seen.add(value.__code__)

@@ -183,7 +183,7 @@ def test_lifespans_and_tasks_run_on_virtual_time() -> None:
 @testing.cluster(1)
 async def test_the_loop_has_virtual_time_and_no_real_io(nodes: testing.Cluster) -> None:
     assert sniffio.current_async_library() == "asyncio"
-    nodes.start_soon(asyncio.Event().wait)
+    nodes.start_soon(lambda: asyncio.sleep(3600))
     timer = asyncio.create_task(asyncio.sleep(0.01))
     while not timer.done():  # noqa: ASYNC110 - polling must not stop the clock
         await asyncio.sleep(0)
@@ -215,7 +215,7 @@ def test_an_asyncio_test_can_call_trio_handlers() -> None:
 
     @testing.cluster(1, clock)
     async def scenario(nodes: testing.Cluster) -> None:
-        assert await asyncio.gather(nodes[0].call(nap)) == ["trio"]
+        assert await asyncio.wait_for(nodes[0].call(nap), 5) == "trio"
 
     scenario()
 

@@ -140,13 +140,14 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
             self._sim.fail("exception", "asyncio", str(error))
         raise error
 
-    def _reject_io(self, *arguments: Any, **options: Any) -> NoReturn:
+    def _reject_io(self, *arguments: Any, **options: Any) -> Any:
         self._reject("real sockets, subprocesses or signals")
 
-    create_connection = create_server = create_datagram_endpoint = _reject_io
-    create_unix_connection = create_unix_server = getaddrinfo = _reject_io
-    sock_connect = sock_accept = sock_recv = sock_sendall = add_reader = add_writer = _reject_io
-    subprocess_exec = subprocess_shell = add_signal_handler = _reject_io
+    _rejected: Any = _reject_io
+    create_connection = create_server = create_datagram_endpoint = _rejected
+    create_unix_connection = create_unix_server = getaddrinfo = _rejected
+    sock_connect = sock_accept = sock_recv = sock_sendall = add_reader = add_writer = _rejected
+    subprocess_exec = subprocess_shell = add_signal_handler = _rejected
 
     def _submit(self, handle: asyncio.Handle, gate: Gate | None) -> None:
         if not handle.cancelled():
