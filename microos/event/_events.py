@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta  # det: argument types only, no clock is read
 from functools import cached_property, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload

@@ -9,7 +9,7 @@ A task is stored first (`_machine.py`). The leader publishes it as an event once
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta  # det: argument types only, no clock is read
 from functools import partial
 from math import inf
 from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
@@ -346,6 +346,8 @@ class TaskEnqueuer(Handle):
 
 class TaskHandle(Handle, Generic[R]):
     """A reference to an enqueued task, as returned by `Tasks.enqueue` and `Tasks.get`.
+
+    Don't instantiate this class yourself.
 
     A handle holds no resources, and dropping it doesn't affect the task. Cancelling `status` or
     `result` has no side effects, whereas a cancelled `cancel` or `retry` may still take effect.
