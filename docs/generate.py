@@ -17,9 +17,10 @@ import click
 
 import blocking_stub
 from microos._base.fields import field_types, get_field
-from microos._cli import RUNNERS, dev, recover, run
 from microos._cli import daemon as node
+from microos._cli import dev, recover, run
 from microos._cli.commands import cli
+from microos._cli.runners import RUNNERS
 from microos.settings import Settings
 
 ROOT = Path(__file__).parents[1]

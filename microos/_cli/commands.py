@@ -19,7 +19,6 @@ from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.types import DEFAULT_NODE
 from microos._cli import (  # noqa: F401
-    RUNNERS,
     access,
     backup,
     completion,
@@ -28,11 +27,11 @@ from microos._cli import (  # noqa: F401
     logs,
     overview,
     route,
-    run_runner,
 )
 from microos._cli.derived import LOCAL_COMMANDS, CommandTable, custom, nonempty, word_type
 from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_error
 from microos._cli.groups import Command, CommandGroup
+from microos._cli.runners import RUNNERS, run_runner
 from microos._cli.target import CommandTarget, click, global_options, print_json, write
 from microos._security.keyring import format_key, key_id
 from microos.errors import MicroosError, UnavailableError, UncertainError

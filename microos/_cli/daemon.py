@@ -428,7 +428,7 @@ async def serve(
                 nursery.start_soon(fail, node)
                 nursery.start_soon(leave, node)
                 await stopping.wait()
-                await node._coordinate_stop()
+                await node._kernel.shutdown.coordinate()
                 await node._kernel.shutdown.stop()
                 nursery.cancel_scope.cancel()
     if failures:

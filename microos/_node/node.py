@@ -245,8 +245,6 @@ class Node(Handle):
         self._has_left = trio.Event()
         self._http_address = ""
         """The HOST:PORT of the HTTP server, if this node is a `microos-node` daemon."""
-        self._prepare_stop: Callable[[], Awaitable[None]] | None = None
-        """Coordinates the shutdown with the sibling workers, if there are any."""
         self._services = (*services, node_service(self))
 
         self._portal = kernel.tasks.portal
@@ -811,11 +809,6 @@ class Node(Handle):
         await self._kernel.shutdown.leave()
         if self._kernel.shutdown.error is not None:
             raise self._kernel.shutdown.error
-
-    async def _coordinate_stop(self) -> None:
-        prepare, self._prepare_stop = self._prepare_stop, None
-        if prepare is not None:
-            await prepare()
 
     def _record_exit(self, error: BaseException | None) -> None:
         self._kernel.members.health.record_exit(error)

@@ -289,7 +289,7 @@ async def _open_system(  # det: closed by its own `async with`
                 node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
             if sharing is not None:
                 await sharing.start(node._kernel)
-                node._prepare_stop = partial(sharing.prepare_stop, node._kernel)
+                node._kernel.shutdown.coordinator = partial(sharing.prepare_stop, node._kernel)
             if settings.client:
                 await _connect(node, settings, must_connect=must_connect)
             elif sharing is not None and disk is None:
@@ -323,7 +323,7 @@ async def _open_system(  # det: closed by its own `async with`
                 current.unregister_node(node._for_application)
                 for exporter in node.trace._exporters:
                     exporter.stop()
-                await node._coordinate_stop()
+                await node._kernel.shutdown.coordinate()
 
 
 def _is_worker_with_fixed_ports(settings: Settings) -> bool:

@@ -19,10 +19,11 @@ import pytest
 
 from microos._admin.parameters import parse_time
 from microos._admin.registry import operations
-from microos._cli import RUNNERS, daemon, logs, recover
+from microos._cli import daemon, logs, recover
 from microos._cli.commands import cli, run
 from microos._cli.derived import LOCAL_COMMANDS
 from microos._cli.groups import summary_of
+from microos._cli.runners import RUNNERS
 from microos._cli.target import CommandTarget, Duration
 from microos._cli.top import format_tables
 from microos.errors import RejectedError, UnavailableError

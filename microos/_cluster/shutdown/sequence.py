@@ -78,6 +78,8 @@ class ShutdownSequence:
         self.leases = LeaseTracker(local.runtime, local.settings, probe)
         self.error: ShutdownError | None = None
         """Set if the node abandoned a handover that could have succeeded."""
+        self.coordinator: Callable[[], Awaitable[None]] | None = None
+        """Agrees with the sibling workers, if there are any, on when this node may stop."""
         self.has_successor = False
         """Whether a sibling worker will restart this node from its files after it has stopped."""
         telemetry.subscribe(LeaveCompleted, self._on_leave_completed)
@@ -111,6 +113,12 @@ class ShutdownSequence:
                 finished.
         """
         self._backlogs[name] = backlog
+
+    async def coordinate(self) -> None:
+        """Run the `coordinator`, unless it has already run. Call this before `stop`."""
+        coordinator, self.coordinator = self.coordinator, None
+        if coordinator is not None:
+            await coordinator()
 
     async def stop(self) -> None:
         """Hand over the node's data and leadership, then announce its departure.
