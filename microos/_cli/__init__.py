@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from importlib import import_module
 
 from microos._base.extras import missing_extra
 from microos._cli.runners import RUNNERS, run_runner

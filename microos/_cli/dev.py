@@ -250,7 +250,7 @@ class _DevSupervisor(Supervisor):
     def __init__(self, console_port: int | None) -> None:
         self._started_at = time.monotonic()
         self._has_colors = os.isatty(1) and not os.environ.get("NO_COLOR")
-        self._listeners: dict[object, socket.socket] = {}
+        self._listeners: dict[int | str, socket.socket] = {}
         self._urls: dict[str, str] = {}
         self._changes = SimpleQueue[set[str]]()
         self._waiting: list[Worker] = []
