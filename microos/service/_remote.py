@@ -123,7 +123,7 @@ class Caller(Handle):
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread
     def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        """Call an endpoint. The result, errors and cancellation are as for `Node.call`.
+        """Call an endpoint and return its result. Errors and cancellation are as for `Node.call`.
 
         Args:
             callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.

@@ -333,7 +333,7 @@ class TaskEnqueuer(Handle):
     async def enqueue(
         self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
     ) -> TaskHandle[Any]:
-        """Enqueue a task. The result, errors and cancellation are as for `Tasks.enqueue`.
+        """Return the handle of a new task. Errors and cancellation are as for `Tasks.enqueue`.
 
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.

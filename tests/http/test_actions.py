@@ -155,7 +155,7 @@ def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
         (422, "rejected", "timeout_s", {"endpoint": "shop.price", "timeout_s": 31}),
         (422, "rejected", "", {"endpoint": "shop.price", "argument": {}}),
         (422, "rejected", "item", {"endpoint": "shop.price"}),
-        (422, "rejected", "itm", {"endpoint": "shop.order", "arguments": {"itm": 1}}),
+        (422, "rejected", "itm", {"endpoint": "shop.price", "arguments": {"itm": 1}}),
         (
             *(422, "rejected", "item.cents"),
             {"endpoint": "shop.price", "arguments": {"item": {"name": "pen", "cents": "1"}}},
