@@ -57,7 +57,7 @@ class Microos:
         self, app: Flask | Service | None = None, *services: Service, **options: Any
     ) -> None:
         if isinstance(app, Service):
-            app, services = None, (app, *services)
+            services, app = (app, *services), None
         self.node: blocking.LazyNode = blocking.lazy(*services, **options)
         """The current process's node, which you can keep in a global variable."""
         self._process_id = 0
