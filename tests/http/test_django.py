@@ -269,7 +269,7 @@ def play(engine: Any, script: list[Any]) -> list[Any]:
 class TestSessions:
     @given(st.lists(st.tuples(st.integers(0, 1), session_calls), max_size=12), st.booleans())
     def test_they_behave_like_database_sessions(self, script: list[Any], is_durable: bool) -> None:
-        start = [(0, ("save", False, (), {})), (1, ("share", False, (), {})), *script]
+        start: list[Any] = [(0, ("save", False, (), {})), (1, ("share", False, (), {})), *script]
 
         with override_settings(
             SESSION_MICROOS_DURABLE=is_durable, SESSION_MICROOS_BUCKET=f"sessions-{is_durable}"
