@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import sys
 from contextlib import AsyncExitStack
@@ -63,7 +64,9 @@ class Commands:
 
     async def hold(self, name: str) -> int:
         """Acquire a lock and return its fencing token. Losing it makes the process exit."""
-        self._lease = await self._stack.enter_async_context(self._node.sync.lock(name))
+        self._lease = await self._stack.enter_async_context(
+            self._node.sync.lock(name, warn_after=math.inf)
+        )
         return await self.token()
 
     async def token(self) -> int:

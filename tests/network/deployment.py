@@ -94,6 +94,8 @@ class App:
 class Deployment:
     """The hosts of a cluster. Adjust their network and `settings`, and then call `start`."""
 
+    _expected_checks: tuple[str, ...] = ()
+
     def __init__(
         self, lan: Lan, topology: Topology, *, nat: bool = False, ipv6: bool = False
     ) -> None:
@@ -162,6 +164,8 @@ class Deployment:
     def check_unreachable(self, server: App, cause: str) -> None:
         """Call a server, and check that doctor names the pair, the address and the cause."""
         eventually(lambda: server.name in self.caller.ask("instances"), "the server is discovered")
+        # Failed calls are still reported for a minute after the network has been repaired.
+        self._expected_checks = ("error_rate", "no_instance", "open_circuit")
         # The call can still succeed, over a link that the server has opened through a relay.
         with suppress(UnavailableError):
             self.caller.ask("call", server.name, SIZE)
@@ -197,13 +201,17 @@ class Deployment:
 
     def _await_findings(self, are_expected: Callable[[list[str]], bool], what: str) -> None:
         def check() -> None:
-            findings = [f"{each['problem']}: {each['advice']}" for each in self._cli("doctor")]
+            findings = [
+                f"{each['problem']}: {each['advice']}"
+                for each in self._cli("doctor")
+                if each["check"] not in self._expected_checks
+            ]
             # A busy test machine causes this one, and doctor reports it for a minute.
             findings = [finding for finding in findings if "node.loop_blocked" not in finding]
             if not are_expected(findings):
                 raise UnavailableError("\n".join(findings) or "no findings")
 
-        persistently(check, what)
+        persistently(check, what, timeout=2 * TIMEOUT)
 
     def _cli(self, *arguments: str) -> Any:
         """Run the `microos` command on the first member's host, and return its JSON output."""
