@@ -72,7 +72,7 @@ EXEMPT = {
     "auth/_new_secret.py": ("*", "called by applications, never by a node"),
     "_telemetry/process_metrics.py": ("*", "statistics of the real process"),
     "metrics/_process.py": ("*", "the metrics of a real process; unused in the simulator"),
-    "metrics/_prometheus.py": ("_valid_name", "caches a pure function"),
+    "metrics/_prometheus.py": ("_valid_name _bounds", "cache pure functions"),
     "metrics/_statsd.py": ("*", "a real socket"),
     "metrics/_otlp.py": ("*", "a real collector"),
     "_values/": ("*", "converts application values, which include times and UUIDs"),

@@ -89,6 +89,7 @@ PLATFORM_SCOPES = (
         for permission in ("read", "write")
     ),
     *(f"microos:{area}:read" for area in ("account", "metrics", "policy", "token", "trace")),
+    "microos:monitor:write",
 )
 """The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
 

@@ -293,6 +293,7 @@ def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
     eventually(
         lambda: folder.run("bash questions.sh").count("alive") == 3,
         f"all nodes respond: {folder.log}",
+        timeout=4 * TIMEOUT,  # On a busy machine, `doctor` reports a stalled node for a minute.
     )
 
 
