@@ -279,9 +279,9 @@ class GroupFailures:
 
     def __init__(self, state: _FailuresSnapshot) -> None:
         self.interventions = dict(state.interventions)
-        """By the position of the failing event."""
+        """Keyed by the position of the failing event."""
         self.errors: dict[int, dict[int, FailedAttempt]] = {}
-        """By partition and position."""
+        """Keyed by partition, then by event position."""
         for error in state.errors:
             self.errors.setdefault(error.partition, {})[error.position] = error
         self.letters = dict(state.letters)

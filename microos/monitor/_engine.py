@@ -115,7 +115,7 @@ class HealthEngine:
     async def findings(self, timeout: float, *, probe: bool) -> list[Finding]:
         """Return the current findings. See `Monitor.findings`."""
         asked = self._clock.now()
-        # Results are shared, so they must not depend on the scopes of whoever asked first.
+        # Results are shared, so they must not depend on the scopes of the first caller.
         with on_behalf_of(Actor(None, kind="exempt")):
             # While a hung node holds up an evaluation, other polls get the previous result.
             if probe or not (self._lock.locked() and asked - self._ended < STALE_AGE):
