@@ -38,6 +38,7 @@ from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
 from microos._net.local import DEV_ADDRESS_FILE
+from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.log._formats import NODE_LOGGER
 from microos.log._output import setup
@@ -65,6 +66,7 @@ pyproject.toml:
   [tool.microos.dev]
   services = ["shop.orders:service", "shop.stock:service"]
   apps = [{ app = "shop.gateway:app", port = 8000, workers = 2 }]
+  secret = true  # generate a cluster secret, which logins require
 
 The data is kept in .microos, next to pyproject.toml. To start afresh, delete
 that directory. Other microos commands in the project use this cluster.
@@ -86,6 +88,8 @@ class DevProject(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     services: tuple[str, ...] = ()
     apps: tuple[DevApp, ...] = ()
+    secret: bool = False
+    """Whether to generate a cluster secret, which accounts and config secrets require."""
 
 
 def parser() -> argparse.ArgumentParser:
@@ -169,6 +173,20 @@ def read_project() -> DevProject:
     if len(set(ports)) < len(ports):
         raise SettingsError([f"{where}: several apps have the same port; give each its own"])
     return project
+
+
+def _project_secret() -> str:
+    """Return the project's cluster secret, which is generated once because it encrypts the data."""
+    path = DEV_ADDRESS_FILE.with_name("secret")
+    try:
+        path.parent.mkdir(exist_ok=True)
+        path.with_name(".gitignore").write_text("*\n")
+        path.touch(0o600)
+        if not path.stat().st_size:
+            path.write_text(generate_secret())
+        return path.read_text().strip()
+    except OSError as error:
+        raise SettingsError([f"cannot keep the cluster secret in {path}: {error}"]) from error
 
 
 def _free_port(preferred: int) -> int:
@@ -295,6 +313,8 @@ class _DevSupervisor(Supervisor):
         os.environ.setdefault("MICROOS_CLUSTER", "local")  # The other commands' default.
         os.environ.setdefault("MICROOS_SHUTDOWN__GRACE_PERIOD", str(GRACE_PERIOD))
         os.environ["PYTHONUNBUFFERED"] = "1"
+        if read_project().secret and Settings.load().secret is None:
+            os.environ["MICROOS_SECRET"] = _project_secret()
         if Path("src").is_dir():
             sys.path.append(str(Path("src").absolute()))  # Spawned processes inherit the path.
 

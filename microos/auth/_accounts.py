@@ -150,7 +150,8 @@ class Accounts(Handle):
 
         Raises:
             ConflictError: If the name is taken (`exists`).
-            ValueError: If an argument is invalid, or the secret is easy to guess.
+            RejectedError: If the secret is easy to guess (`weak_password`).
+            ValueError: If an argument is invalid, which includes such a secret.
         """
         self._access.require_scope("account.create", ADMIN)
         account = StoredAccount(require_name(name), is_user=user)
@@ -191,7 +192,8 @@ class Accounts(Handle):
             ConflictError: If there is no such account (`absent`), or if the account was modified
                 concurrently.
             RejectedError: If the change would leave an enforced policy without an administrator.
-            ValueError: If an argument is invalid, or the secret is easy to guess.
+            RejectedError: If the secret is easy to guess (`weak_password`).
+            ValueError: If an argument is invalid, which includes such a secret.
         """
         self._driver.require_readable("account.update", ADMIN)
         current = self._stored(name)

@@ -17,6 +17,7 @@ from hmac import compare_digest
 from microos._base.extras import missing_extra
 from microos._security.keyring import DecryptionError, Keyring
 from microos.auth._names import normalize_name
+from microos.errors import RejectedError
 
 MEMORY = 19 * 1024
 """Argon2's memory cost, in KiB."""
@@ -41,8 +42,14 @@ class GeneratedSecret(str):
     """Marks a secret as having 256 random bits, as opposed to one that somebody chose."""
 
 
+class WeakPasswordError(RejectedError, ValueError):
+    """A rejection as well as an invalid argument, so that a sign-up route responds with 422."""
+
+    reason = "weak_password"
+
+
 def check_strength(secret: str, name: str) -> None:
-    """Raise `ValueError` if a secret for the account `name` is easy to guess.
+    """Raise `WeakPasswordError` if a secret for the account `name` is easy to guess.
 
     As NIST SP 800-63B recommends, this rejects common passwords, repetitions, sequences and
     variations of the account name, but imposes no composition rules.
@@ -54,7 +61,7 @@ def check_strength(secret: str, name: str) -> None:
 
     context = [name, name.partition("@")[0], "microos"]
     if not secret or zxcvbn(secret[:SCORED_LENGTH], context)["score"] < SCORE_MIN:
-        raise ValueError(
+        raise WeakPasswordError(
             f"the password or secret for {name!r} is too easy to guess; use a longer one, such as "
             "four unrelated words, and avoid common passwords, sequences and the account's name"
         )

@@ -24,6 +24,9 @@ logger = logging.getLogger("microos.http")
 DEPLOYMENT_FAULTS = ("unknown_endpoint", "cluster", "version", "no_data_dir", "bucket_kind")
 """Reasons for a `RejectedError` that the HTTP client can't fix by changing its request."""
 
+FAILED_LOGINS = ("invalid_client", "invalid_grant")
+"""Reasons for an `UnauthorizedError` that mean wrong credentials rather than missing rights."""
+
 _default_nodes: list[Any] = []
 """Holds the node that `process_node` creates, because `lazy_nodes` only has weak references."""
 
@@ -37,7 +40,7 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     if isinstance(chosen, int) and 400 <= chosen < 600:
         status = chosen
     elif isinstance(error, UnauthorizedError):
-        status = STATUSES.get(error.reason, status)
+        status = 401 if error.reason in FAILED_LOGINS else STATUSES.get(error.reason, status)
     elif _is_deployment_fault(error):
         status = 500
 

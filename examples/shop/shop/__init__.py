@@ -1,0 +1,1 @@
+"""A small shop: a web gateway and the services `orders`, `stock` and `mail`."""

@@ -1,0 +1,98 @@
+"""Tests the shop on real nodes in this process. The `microos_` fixtures come with microos."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from httpx import ASGITransport, AsyncClient
+from shop.gateway import app
+from shop.models import Cart, Order
+
+from microos.aio import Node
+from microos.testing import eventually
+from shop import mail, orders, stock
+
+ANN = {"email": "ann@example.com", "password": "correct horse battery"}
+
+
+@pytest.fixture
+async def node(microos_aio_nodes: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A node with an in-memory database and five books."""
+    monkeypatch.setenv("SHOP_DATABASE", "sqlite://")
+    (node,) = await microos_aio_nodes(1, orders.service, stock.service, accounts={})
+    await node.call(stock.fill, "book", 5, 1200)
+    return node
+
+
+@pytest.fixture
+def stranger(node: Node) -> AsyncClient:
+    return AsyncClient(transport=ASGITransport(app), base_url="http://shop")
+
+
+@pytest.fixture
+async def ann(stranger: AsyncClient) -> AsyncClient:
+    """A customer who has signed up and logged in."""
+    await stranger.post("/signup", json=ANN)
+    token = (await stranger.post("/login", json=ANN)).json()["access_token"]
+    headers = {"Authorization": f"Bearer {token}"}
+    return AsyncClient(transport=ASGITransport(app), base_url="http://shop", headers=headers)
+
+
+async def test_a_retried_order_is_sold_once(node: Node, ann: AsyncClient) -> None:
+    cart = {"id": "o-1", "item": "book", "count": 2}
+
+    first, second = await asyncio.gather(*(ann.post("/orders", json=cart) for _ in range(2)))
+
+    assert first.json()["total_cents"] == 2400
+    assert (await ann.get("/orders")).json() == [first.json()] == [second.json()]
+    assert (await ann.post("/orders", json={**cart, "count": 1})).status_code == 409
+    assert await node.call(stock.left, "book") == 3
+
+
+async def test_no_item_is_sold_twice(ann: AsyncClient) -> None:
+    responses = await asyncio.gather(
+        *(ann.post("/orders", json={"item": "book"}) for _ in range(8))
+    )
+
+    assert sorted(each.status_code for each in responses) == [201] * 5 + [409] * 3
+
+
+async def test_bad_credentials_are_rejected(ann: AsyncClient, stranger: AsyncClient) -> None:
+    weak = {"email": "bob@example.com", "password": "password"}
+
+    assert (await stranger.post("/orders", json={"item": "book"})).status_code == 401
+    assert (await stranger.post("/login", json={**ANN, "password": "password"})).status_code == 401
+    assert (await stranger.post("/signup", json=ANN)).status_code == 409
+    assert (await stranger.post("/signup", json=weak)).status_code == 422
+
+
+async def test_a_new_price_invalidates_the_cache(node: Node, stranger: AsyncClient) -> None:
+    assert (await stranger.get("/products")).json() == [{"item": "book", "price_cents": 1200}]
+
+    await node.call(stock.fill, "book", 0, 995)
+
+    assert (await stranger.get("/products")).json() == [{"item": "book", "price_cents": 995}]
+
+
+async def test_the_nightly_job_returns_abandoned_items(node: Node) -> None:
+    await node.call(orders.place, Cart(item="book"), "ann@example.com")
+    await node.call(stock.take, Cart(item="book", count=3))  # As if `place` had crashed here.
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+
+    job = await node.tasks.enqueue(orders.reconcile, tomorrow)
+    await job.result(timeout=30.0)
+
+    assert await node.call(stock.left, "book") == 4
+    assert await node.call(stock.reservations, before=tomorrow) == []
+
+
+def test_an_order_is_confirmed_now_and_reviewed_later(microos_nodes: Any) -> None:
+    first, second = microos_nodes(2, mail.service)
+    order = Order(id="o-1", item="book", customer="ann", total_cents=5, placed=datetime.now(UTC))
+
+    first.event.topic("order.placed", Order).publish(order)
+
+    review = eventually(second.tasks.get("review-o-1").status, "the review mail is enqueued")
+    assert review.state == "scheduled"
+    second.tasks.get("confirm-o-1", mail.send).result(timeout=30.0)
