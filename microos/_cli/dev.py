@@ -5,14 +5,16 @@
                 └─ apps       uvicorn workers  ┘ all of them at once loses nothing
 
 A process imports its code immediately, but starts only once the cluster is ready and the previous
-generation has exited. The supervisor owns the applications' sockets, so requests that arrive during
-a reload wait for the new code.
+generation has exited. Apps stop before the services and start after them, and the supervisor owns
+their sockets, so requests that arrive during a reload wait for the new code. Services and apps are
+forked from a process that has already imported the common libraries (`preload.py`).
 """
 
 from __future__ import annotations
 
 import argparse
 import logging
+import multiprocessing
 import os
 import socket
 import sys
@@ -214,6 +216,14 @@ def _serve_node(process: ServiceProcess, link: WorkerLink) -> int:
     return process(link)
 
 
+def _serve_cluster(process: ServiceProcess, link: WorkerLink) -> int:
+    # Every restart empties the in-memory buckets, which the previous run has already reported.
+    expected = ("ring.owners_decommissioned", "ring.replicas_lost")
+    logging.getLogger(NODE_LOGGER).addFilter(lambda log: not log.getMessage().startswith(expected))
+    link.may_start.set()  # The supervisor can't respond while it waits for the fork server.
+    return _serve_node(process, link)
+
+
 def _is_app(found: Any) -> bool:
     return callable(found) and not isinstance(found, type)
 
@@ -260,6 +270,10 @@ def _respond_with_error(body: bytes, environment: Any, start_response: Any) -> l
     return [body]
 
 
+class _AppWorker(Worker):
+    """A worker that serves a web application, and therefore depends on the services."""
+
+
 class _DevSupervisor(Supervisor):
     """Runs the cluster's process and one generation of the project's processes after another."""
 
@@ -290,10 +304,11 @@ class _DevSupervisor(Supervisor):
             bootstrap="solo",
             data_dir=DEV_ADDRESS_FILE.parent / "data",
             raft={"observer": False, "voters": 1},
-            ring={"participate": True},
+            ring={"participate": True, "batch_window": 0.01, "batch_window_max": 0.01},
         )
         process = ServiceProcess((), settings, _start_logging, http=self._console)
-        self._cluster = Worker("cluster", partial(_serve_node, process))
+        self._cluster = Worker("cluster", partial(_serve_cluster, process))
+        multiprocessing.set_forkserver_preload(["microos._cli.preload"])
         super().__init__([self._cluster])
         self._replace(self._new_workers())
 
@@ -324,21 +339,20 @@ class _DevSupervisor(Supervisor):
         workers, listeners, urls = [], {}, {}
         for target in project.services:
             process = ServiceProcess([target], settings, _start_logging)
-            workers.append(Worker(_label(target), partial(_serve_node, process)))
+            workers.append(Worker(_label(target), partial(_serve_node, process), "forkserver"))
         for each in project.apps:
             key, name = each.port or each.app, _label(each.app)
             listener = listeners[key] = self._listeners.get(key) or _listen(each)
             urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
             names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
-            workers += (Worker(name, partial(_serve_app, each.app, listener)) for name in names)
+            serve = partial(_serve_app, each.app, listener)
+            workers += (_AppWorker(name, serve, "forkserver") for name in names)
         for key in self._listeners.keys() - listeners.keys():
             self._listeners[key].close()
         self._listeners, self._urls = listeners, urls
         return workers
 
     def _replace(self, workers: list[Worker]) -> None:
-        for worker in self._current:
-            worker.stop(timeout=RELOAD_TIMEOUT)
         self.workers = [*(w for w in self.workers if w.process or w is self._cluster), *workers]
         self._current, self._is_announced = workers, False
 
@@ -355,8 +369,13 @@ class _DevSupervisor(Supervisor):
             return not is_ignored and (path.suffix == ".py" or str(path) in CONFIG_FILES)
 
         try:
+            # Irrelevant changes, such as the cluster's writes, also prolong the debouncing.
             for changes in watchfiles.watch(
-                root, watch_filter=is_relevant, stop_event=stop, ignore_permission_denied=True
+                root,
+                watch_filter=is_relevant,
+                debounce=300,
+                stop_event=stop,
+                ignore_permission_denied=True,
             ):
                 self._changes.put({os.path.relpath(name, root) for _, name in changes})
                 self.wake()
@@ -380,15 +399,24 @@ class _DevSupervisor(Supervisor):
         paths: set[str] = set()
         while not self._changes.empty():
             paths |= self._changes.get()
+        if paths and not self.is_stopping:
+            self._reload(paths)
         others = [each for each in self.workers if each.process and each is not self._cluster]
         if self.is_stopping:
             if not others and not self._cluster.is_stopping:
                 self._cluster.stop()
-        elif paths:
-            self._reload(paths)
-        elif self._cluster.is_ready and not any(each.is_stopping for each in others):
-            while self._waiting:
-                self._waiting.pop().send("start")
+        elif outdated := [each for each in others if each not in self._current]:
+            for worker in [each for each in outdated if isinstance(each, _AppWorker)] or outdated:
+                if not worker.is_stopping:
+                    worker.stop(timeout=RELOAD_TIMEOUT)
+        elif self._cluster.is_ready:
+            has_services = all(
+                each.is_ready or each.restarts or isinstance(each, _AppWorker) for each in others
+            )
+            for worker in list(self._waiting):
+                if has_services or not isinstance(worker, _AppWorker):
+                    self._waiting.remove(worker)
+                    worker.send("start")
             if not self._is_announced and all(each.is_ready for each in self._current):
                 self._is_announced = True
                 self._say(f"ready in {time.monotonic() - self._started_at:.1f} s")
@@ -408,9 +436,7 @@ class _DevSupervisor(Supervisor):
                 worker.stop(timeout=STOP_TIMEOUT)
 
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
-        if event == "imported" and worker is self._cluster:
-            worker.send("start")
-        elif event == "imported":
+        if event == "imported" and worker is not self._cluster:
             self._waiting.append(worker)
         elif event == "broken":
             self._say(f"{worker.name} failed to start; waiting for a change")
@@ -427,7 +453,7 @@ class _DevSupervisor(Supervisor):
     def on_exit(self, worker: Worker, code: int) -> None:
         if worker in self._waiting:
             self._waiting.remove(worker)
-        if self.is_stopping or worker.is_stopping:
+        if self.is_stopping or worker not in (self._cluster, *self._current):
             if code == -9:
                 self._say(f"{worker.name} did not stop in time and was killed")
         elif worker is self._cluster and not self._has_cluster:

@@ -3,8 +3,10 @@
     supervisor ── start, stop, abort ──▶ worker      over one pipe; the worker also stops when
                ◀── ready, left ─────────             the pipe closes, so it can't be orphaned
 
-Workers are spawned rather than forked, which is the only safe method on macOS and gives each
-restart a fresh copy of the code. Each has its own session, so Ctrl-C reaches only the supervisor.
+A worker is spawned, or forked by a server that has neither threads nor application code. Both are
+safe on macOS, and give each restart a fresh copy of the application. Each worker has its own
+session, so Ctrl-C reaches only the supervisor.
+
 A process manager may still signal every process, and the supervisor's request to stop must not
 then count as a second signal. A supervised worker therefore aborts only when it is told to.
 """
@@ -26,7 +28,7 @@ from math import inf
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, Literal
 
 from microos._base.backoff import Backoff
 from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
@@ -101,10 +103,12 @@ class Worker:
 
     Args:
         main: Runs in the process and returns its exit code. It must be picklable.
+        method: The start method of `multiprocessing`.
     """
 
     name: str
     main: Callable[[WorkerLink], int]
+    method: Literal["spawn", "forkserver"] = "spawn"
     process: BaseProcess | None = None
     control: Connection | None = None
     output: Connection | None = None
@@ -213,8 +217,10 @@ class Supervisor:
                 worker.kill()
         due = min(each.kill_at if each.process else each.start_at for each in self.workers)
         pipes = [pipe for each in self.workers for pipe in (each.control, each.output) if pipe]
+        # The fork server's children don't send us SIGCHLD.
+        exits = [w.process.sentinel for w in self.workers if w.process and w.method != "spawn"]
         timeout = None if due == inf else max(0.0, due - time.monotonic())
-        if self._wakeup in wait([self._wakeup, *pipes], timeout):
+        if self._wakeup in wait([self._wakeup, *pipes, *exits], timeout):
             os.read(self._wakeup, 4096)
         while self._signals:
             self.on_signal(self._signals.pop(0))
@@ -230,7 +236,7 @@ class Supervisor:
         self.on_turn()
 
     def _start(self, worker: Worker) -> None:
-        context = multiprocessing.get_context("spawn")
+        context: Any = multiprocessing.get_context(worker.method)
         worker.control, control = context.Pipe()
         worker.output, output = context.Pipe(False) if self.captures_output else (None, None)
         process = context.Process(target=_run_worker, args=(worker.main, control, output))

@@ -1,0 +1,26 @@
+"""Imports what the processes of `microos dev` have in common, once, in their fork server.
+
+Imports take most of a process's startup time. The libraries below must be safe to fork, so they
+may neither start threads nor, on macOS, load system frameworks.
+"""
+
+import gc
+from contextlib import suppress
+from importlib import import_module
+
+MODULES = """
+    microos._cli.dev microos._node.open microos.aio microos.blocking
+    microos._cluster.consensus.group microos._cluster.consensus.streamer
+    microos._cluster.data_path.event_loop microos._cluster.formation.bootstrap
+    microos._cluster.workers.siblings microos.monitor._platform_events
+    microos.auth._auth microos.db._databases microos.event._events microos.event._log
+    microos.kv._kv microos.ring.core microos.task._tasks microos.task._inspector
+    microos.http.fastapi pydantic.v1 uvicorn
+"""
+
+gc.disable()
+for name in MODULES.split():
+    with suppress(Exception):  # A process that needs a missing or broken library will report it.
+        import_module(name)
+gc.freeze()  # Otherwise, each process's first collection would copy all of these objects.
+gc.enable()
