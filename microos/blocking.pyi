@@ -10,7 +10,6 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractContextManager
-from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
@@ -19,6 +18,7 @@ from microos._cluster.statistics import NodeStatistics
 from microos._security.access import Decision, EnforcementMode, Identity, Rule
 from microos._security.audit import AuditRecord
 from microos._telemetry.metric_registry import MetricFamily
+from microos._values.times import Duration, Instant
 from microos.auth._accounts import Account
 from microos.auth._cluster import AdmittedMachine
 from microos.auth._issuer import Token
@@ -590,8 +590,8 @@ class Topic(Generic[T]):
         id: str = ...,
         metadata: Mapping[str, str] | None = ...,
         content_type: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> str: ...
     def publish_many(
@@ -602,8 +602,8 @@ class Topic(Generic[T]):
         ids: Sequence[str] = ...,
         metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = ...,
         content_type: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> list[str]: ...
     def subscribe(
@@ -848,8 +848,8 @@ class Tasks:
         /,
         *arguments: *Arguments,
         id: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -859,8 +859,8 @@ class Tasks:
         /,
         *arguments: *Arguments,
         id: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -874,8 +874,8 @@ class Tasks:
         self,
         *,
         id: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> TaskEnqueuer: ...
     @overload

@@ -1,4 +1,11 @@
-"""Runs the lifespan hooks of a node's services (`service/_lifespan.py`)."""
+"""Lifespan hooks, which set up a service's resources before it is announced and release them last.
+
+    node joins ─▶ hooks start ─▶ services are announced … drain ─▶ hooks finish ─▶ node leaves
+                  in order                                         in reverse order
+
+A hook runs from start to finish in one task or thread, so it can keep a task group or a
+thread-bound connection open across its `yield`.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +26,7 @@ from microos._portal.proxy import handle_of
 from microos._telemetry.log_record import safe_str
 from microos.errors import UnavailableError
 from microos.rpc.messages import HandlerResponse
-from microos.service._current import set_hosting_node
-from microos.service._lifespan import Resource
+from microos.service._current import Resource, set_hosting_node
 from microos.service._serving import HandlerRunner
 
 SHUTDOWN_TIMEOUT_MIN = 5.0

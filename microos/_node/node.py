@@ -255,9 +255,6 @@ class Node(Handle):
         self._for_application = adapter.wrap(self)
         """This node, wrapped for the application's front end."""
         self._for_threads = threads.wrap(self)
-        self._has_middleware = bool(
-            filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
-        )
 
         self.discovery = Discovery(kernel)
         runners = (
@@ -301,6 +298,7 @@ class Node(Handle):
             zone=settings.ring.zone,
             adapter=adapter,
         )
+        self._calls = _CallStarter(kernel, self.router, middleware)
         names = [service.name for service in services]
         # Use the configured name, because a client node's runtime name includes a random suffix and
         # would never match a scoped config document.
@@ -496,9 +494,9 @@ class Node(Handle):
         """
         contract = contract_of(callee)
         if not keywords:
-            return self._start_call(contract, arguments, keywords, (None, None, None), ())
+            return self._calls.start(contract, arguments, keywords, (None, None, None), ())
         options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        return self._start_call(contract, arguments, keywords, call_options(**options), assumed)
+        return self._calls.start(contract, arguments, keywords, call_options(**options), assumed)
 
     @any_thread
     def with_options(
@@ -530,90 +528,9 @@ class Node(Handle):
             TypeError: If an option has the wrong type.
             ValueError: If `fallback` is invalid.
         """
-        return Caller(self._start_call, call_options(timeout, key, node, version, labels, fallback))
-
-    def _start_call(
-        self,
-        contract: TypedContract,
-        arguments: tuple[Any, ...],
-        keywords: dict[str, Any],
-        options: CallOptions,
-        assumed_options: tuple[str, ...],
-    ) -> Any:
-        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
-        timeout, key, only = options
-        front_end = current_front_end.get()
-        if front_end is not None and front_end.is_blocking:
-            arguments = wrap_iterators(arguments, front_end)
-            if keywords:
-                wrapped = wrap_iterators((*keywords.values(),), front_end)
-                keywords = dict(zip(keywords, wrapped, strict=True))
-        values, stream = contract.without_stream(arguments, keywords)
-        if keywords or assumed_options or self._has_middleware:
-            contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
-        if stream is None and not contract.yields:
-            return self._call_unary(contract, values, timeout, key, only)
-        return self._call_streaming(contract, values, stream, timeout, key, only)
-
-    def _call_streaming(
-        self,
-        contract: TypedContract,
-        values: tuple[Any, ...],
-        stream: AsyncIterable[Any] | None,
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
-    ) -> Any:
-        if timeout is None and contract.timeout is None:
-            timeout = math.inf
-        path = self._kernel.paths.for_streams(current_front_end.get())
-        scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
-
-        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
-            return self.router._call_on(path, *call, timeout, key, only, streams)
-
-        call: Callable[..., Any] = route
-        if stream is not None:
-            encode = contract.encode_item
-            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
-        if not contract.yields:
-            return _send_stream(scheduler, contract, values, call, self._has_middleware)
-        if self._has_middleware:
-            # Middleware operates on decoded values, so leave the encoding to the router.
-            call = partial(call, contract, values)
-        else:
-            call = partial(call, contract.encoded, (contract.encode(values),))
-        return self._stream(scheduler, contract.name, contract.result_codec, call)
-
-    @in_caller
-    async def _call_unary(
-        self,
-        contract: TypedContract,
-        arguments: tuple[Any, ...],
-        timeout: float | None,
-        key: str | None,
-        only: InstanceSelector | None,
-    ) -> Any:
-        run, call = self._kernel.paths.run, self.router._call_on
-        if self._has_middleware:
-            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
-        body = contract.encode(arguments)
-        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
-
-    def _stream(
-        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
-    ) -> Stream[T]:
-        """Return a stream of the items that `call(streams=...)` produces."""
-        results = ItemReceiver[T](
-            name,
-            codec.hint,
-            scheduler=scheduler,
-            idle=self._kernel.settings.rpc.idle,
-            at_caller=True,
-            decode=codec.decode,
+        return Caller(
+            self._calls.start, call_options(timeout, key, node, version, labels, fallback)
         )
-        begin = partial(call, streams=CallerStreams(None, results))
-        return Stream(begin, results)
 
     @any_thread
     def _call_json(
@@ -639,7 +556,8 @@ class Node(Handle):
         if not yields:
             return self.router._call(contract, arguments, timeout=timeout, only=only)
         call = partial(self.router._call, contract, arguments, timeout=stream_timeout, only=only)
-        return self._stream(self._kernel.calls.scheduler, endpoint, codec_of(bytes, endpoint), call)
+        scheduler = self._kernel.calls.scheduler
+        return self._calls.stream(scheduler, endpoint, codec_of(bytes, endpoint), call)
 
     @in_caller
     async def publish(self, topic: str, message: Any) -> int:
@@ -919,6 +837,102 @@ class Node(Handle):
 
     def __repr__(self) -> str:
         return f"<Node {self.name} {self.address} {self._kernel.readiness.reason() or 'ready'}>"
+
+
+class _CallStarter:
+    """Turns the arguments of `Node.call` into a coroutine or a `Stream` on the right data path."""
+
+    def __init__(
+        self, kernel: Kernel, router: Router, middleware: Sequence[Callable[..., Any]]
+    ) -> None:
+        self._kernel = kernel
+        self._router = router
+        self._has_middleware = bool(
+            filter_middleware("call", middleware) or filter_middleware("attempt", middleware)
+        )
+
+    def start(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        options: CallOptions,
+        assumed_options: tuple[str, ...],
+    ) -> Any:
+        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread."""
+        timeout, key, only = options
+        front_end = current_front_end.get()
+        if front_end is not None and front_end.is_blocking:
+            arguments = wrap_iterators(arguments, front_end)
+            if keywords:
+                wrapped = wrap_iterators((*keywords.values(),), front_end)
+                keywords = dict(zip(keywords, wrapped, strict=True))
+        values, stream = contract.without_stream(arguments, keywords)
+        if keywords or assumed_options or self._has_middleware:
+            contract = cast(TypedContract, BoundContract(contract, keywords, assumed_options))
+        if stream is None and not contract.yields:
+            return self._call_unary(contract, values, timeout, key, only)
+        return self._call_streaming(contract, values, stream, timeout, key, only)
+
+    def _call_streaming(
+        self,
+        contract: TypedContract,
+        values: tuple[Any, ...],
+        stream: AsyncIterable[Any] | None,
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
+        if timeout is None and contract.timeout is None:
+            timeout = math.inf
+        path = self._kernel.paths.for_streams(current_front_end.get())
+        scheduler = cast(TaskScheduler, (path or self._kernel.calls).scheduler)
+
+        def route(*call: Any, streams: CallerStreams) -> Coroutine[Any, Any, Any]:
+            return self._router._call_on(path, *call, timeout, key, only, streams)
+
+        call: Callable[..., Any] = route
+        if stream is not None:
+            encode = contract.encode_item
+            call = partial(call_with_arguments, scheduler, contract.name, stream, encode, call)
+        if not contract.yields:
+            return _send_stream(scheduler, contract, values, call, self._has_middleware)
+        if self._has_middleware:
+            # Middleware operates on decoded values, so leave the encoding to the router.
+            call = partial(call, contract, values)
+        else:
+            call = partial(call, contract.encoded, (contract.encode(values),))
+        return self.stream(scheduler, contract.name, contract.result_codec, call)
+
+    @in_caller
+    async def _call_unary(
+        self,
+        contract: TypedContract,
+        arguments: tuple[Any, ...],
+        timeout: float | None,
+        key: str | None,
+        only: InstanceSelector | None,
+    ) -> Any:
+        run, call = self._kernel.paths.run, self._router._call_on
+        if self._has_middleware:
+            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
+        body = contract.encode(arguments)
+        return contract.decode(await run(call, contract.encoded, (body,), timeout, key, only, None))
+
+    def stream(
+        self, scheduler: Scheduler, name: str, codec: Codec[T], call: Callable[..., Awaitable[Any]]
+    ) -> Stream[T]:
+        """Return a stream of the items that `call(streams=...)` produces."""
+        results = ItemReceiver[T](
+            name,
+            codec.hint,
+            scheduler=scheduler,
+            idle=self._kernel.settings.rpc.idle,
+            at_caller=True,
+            decode=codec.decode,
+        )
+        begin = partial(call, streams=CallerStreams(None, results))
+        return Stream(begin, results)
 
 
 @in_caller

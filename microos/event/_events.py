@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timedelta  # det: argument types only, no clock is read
 from functools import cached_property, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
@@ -29,6 +28,7 @@ from microos._telemetry.durations import SpanDurations
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._telemetry.span import EVENT_ID
 from microos._values import UNTYPED, Codec, codec_of
+from microos._values.times import Duration, Instant
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
@@ -776,8 +776,8 @@ class Topic(Handle, Generic[T]):
         id: str = "",
         metadata: Mapping[str, str] | None = None,
         content_type: str = "",
-        delay: float | timedelta | None = None,
-        at: float | datetime | None = None,
+        delay: Duration | None = None,
+        at: Instant | None = None,
         timeout: float = TIMEOUT,
     ) -> str:
         """Publish an event, and wait until a majority of the voters has stored it.
@@ -839,8 +839,8 @@ class Topic(Handle, Generic[T]):
         ids: Sequence[str] = (),
         metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = None,
         content_type: str = "",
-        delay: float | timedelta | None = None,
-        at: float | datetime | None = None,
+        delay: Duration | None = None,
+        at: Instant | None = None,
         timeout: float = TIMEOUT,
     ) -> list[str]:
         """Publish several events in order. This is much faster than calling `publish` for each.

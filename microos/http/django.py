@@ -32,7 +32,7 @@ from microos.http._frameworks import logger, process_node
 
 try:
     from asgiref.sync import sync_to_async
-    from django.conf import settings
+    from django import conf
     from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
     from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
     from django.utils import timezone
@@ -146,14 +146,14 @@ class _SignedBucket:
             return executor.submit(copy_context().run, run).result()
 
     def _sign(self, key: str, payload: bytes) -> bytes:
-        return self._signature(key, payload, settings.SECRET_KEY) + payload
+        return self._signature(key, payload, conf.settings.SECRET_KEY) + payload
 
     def _verify(self, key: str, value: object) -> bytes | None:
         if value is None or value == _DELETED:
             return None
         if isinstance(value, bytes):
             signature, payload = value[:_SIGNATURE_BYTES], value[_SIGNATURE_BYTES:]
-            for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
+            for secret in (conf.settings.SECRET_KEY, *conf.settings.SECRET_KEY_FALLBACKS):
                 if compare_digest(signature, self._signature(key, payload, secret)):
                     return payload
         logging.getLogger("django.security.SuspiciousOperation").warning(
@@ -320,8 +320,8 @@ class SessionStore(SessionBase):  # type: ignore[misc]
     def __init__(self, session_key: str | None = None) -> None:
         super().__init__(session_key)
         self._bucket = _SignedBucket(
-            getattr(settings, "SESSION_MICROOS_BUCKET", "django.sessions"),
-            durable=getattr(settings, "SESSION_MICROOS_DURABLE", False),
+            getattr(conf.settings, "SESSION_MICROOS_BUCKET", "django.sessions"),
+            durable=getattr(conf.settings, "SESSION_MICROOS_DURABLE", False),
         )
 
     def load(self) -> Any:

@@ -6,8 +6,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.rpc.metadata import Metadata
-    from microos.service._current import Call, current_call
-    from microos.service._lifespan import Resource
+    from microos.service._current import Call, Resource, current_call
     from microos.service._remote import Caller, Remote, RemoteStream, remote
     from microos.service._service import Service
     from microos.service._serving import HandlerCall

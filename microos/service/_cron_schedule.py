@@ -17,18 +17,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from functools import partial
 from typing import Literal
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.extras import missing_extra
+from microos._values.times import LocalTime, add_seconds, to_datetime
 
-try:
-    from cronsim import CronSim, CronSimError
-except ImportError as error:
-    raise ImportError(missing_extra("@service.cron", "cron")) from error
+Y2K = 946_684_800
+"""The Unix time from which validation searches for an expression's first match."""
 
 CATCH_UP_MIN = 10.0
 """Even an ordinary failover can delay a tick by this many seconds."""
@@ -75,10 +73,17 @@ class CronExpression:
     """The ticks of a cron expression, as Unix times.
 
     Raises:
+        ImportError: If the `cron` extra is not installed.
         ValueError: If the expression is invalid or never matches, or the time zone is unknown.
     """
 
     def __init__(self, expression: str, timezone: str) -> None:
+        try:
+            from cronsim import CronSim, CronSimError
+        except ImportError as error:
+            raise ImportError(missing_extra("@service.cron", "cron")) from error
+        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
         try:
             self._zone = ZoneInfo(timezone)
         except (ZoneInfoNotFoundError, ValueError, OSError):
@@ -86,13 +91,13 @@ class CronExpression:
                 f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
             ) from None
         try:
-            next(CronSim(expression, datetime(2000, 1, 1)))
+            next(CronSim(expression, self._local_time(Y2K)))
         except (CronSimError, StopIteration) as error:
             raise ValueError(
                 f"invalid cron expression {expression!r}: {str(error).lower() or 'no date matches'}"
                 "; expected 'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
             ) from None
-        self._expression = expression
+        self._matches_after = partial(CronSim, expression)
         minute, hour = expression.split()[-5:-3]
         self._is_fixed_time = not (minute.startswith("*") or hour.startswith("*"))
 
@@ -104,8 +109,8 @@ class CronExpression:
         if self._is_fixed_time:
             return tick
         # If the clocks are about to go back, earlier local times will occur again.
-        repeated = timedelta(seconds=self._instant(local, fold=1) - after)
-        return min(tick, self._search(after, local - repeated, fold=1))
+        repeated = self._instant(local, fold=1) - after
+        return min(tick, self._search(after, add_seconds(local, -repeated), fold=1))
 
     def ticks(self, after: float, until: float) -> Iterator[float]:
         """Yield the ticks that are later than `after`, up to and including `until`."""
@@ -121,19 +126,19 @@ class CronExpression:
                 return tick
             window *= 2
 
-    def _search(self, after: float, start: datetime, fold: int) -> float:
-        for local in CronSim(self._expression, start):
+    def _search(self, after: float, start: LocalTime, fold: int) -> float:
+        for local in self._matches_after(start):
             while self._is_fixed_time and self._is_skipped(local):
-                local = local.replace(second=0) + timedelta(minutes=1)
+                local = add_seconds(local.replace(second=0), 60)
             if not self._is_skipped(local) and (tick := self._instant(local, fold)) > after:
                 return tick
         return math.inf
 
-    def _is_skipped(self, local: datetime) -> bool:
+    def _is_skipped(self, local: LocalTime) -> bool:
         return self._local_time(self._instant(local, fold=0)) != local
 
-    def _instant(self, local: datetime, fold: int) -> float:
+    def _instant(self, local: LocalTime, fold: int) -> float:
         return local.replace(tzinfo=self._zone, fold=fold).timestamp()
 
-    def _local_time(self, instant: float) -> datetime:
-        return datetime.fromtimestamp(instant, self._zone).replace(tzinfo=None, fold=0)
+    def _local_time(self, instant: float) -> LocalTime:
+        return to_datetime(instant, self._zone).replace(tzinfo=None, fold=0)

@@ -21,7 +21,6 @@ Each decorator returns the original function, so tests can call it directly. An 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from datetime import datetime
 from inspect import isasyncgenfunction, isgeneratorfunction, signature
 from math import inf
 from numbers import Real
@@ -47,6 +46,7 @@ from microos.event._topic import (
     check_task_name,
 )
 from microos.monitor._checks import HealthCheck
+from microos.service._current import Resource
 from microos.service._endpoint import Endpoint
 from microos.service._protection import RateLimit
 from microos.service._remote import DECLARATION
@@ -55,7 +55,6 @@ from microos.sync._leader_task import LeaderTask
 
 if TYPE_CHECKING:
     from microos.service._cron_schedule import CronSchedule
-    from microos.service._lifespan import Resource
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -595,7 +594,8 @@ class Service:
             ... async def close_books(tick: datetime) -> None:
             ...     print(f"closing the books at {tick}")
         """
-        from microos.service._cron_schedule import CronSchedule  # It needs the extra.
+        from microos._values.times import is_datetime_type
+        from microos.service._cron_schedule import CronSchedule  # Most services have no schedule.
 
         schedule = CronSchedule(self.name, expression, timezone, overlap, catch_up)
         declare_task = self.task(attempts=attempts, timeout=timeout)
@@ -606,7 +606,7 @@ class Service:
             is_positional = all(
                 p.kind < p.KEYWORD_ONLY for p in signature(function).parameters.values()
             )
-            if kinds not in ([], [datetime]) or not is_positional:
+            if len(kinds) > 1 or not all(map(is_datetime_type, kinds)) or not is_positional:
                 raise TypeError(
                     f"{endpoint.name}: a cron task takes no parameters, or only a positional one "
                     "for the tick (datetime)"
@@ -808,7 +808,6 @@ class Service:
             5
             closing
         """
-        from microos.service._lifespan import Resource  # Many applications have no hooks.
 
         name = f"{self.name}.{getattr(function, '__name__', function)}"
         if not (isgeneratorfunction(function) or isasyncgenfunction(function)):

@@ -15,7 +15,6 @@ ticks that its predecessor left behind, and its own expression never applies ret
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from itertools import islice
 
 import msgspec
@@ -23,6 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._telemetry.span_recorder import INTERNAL
+from microos._values.times import to_datetime
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.service._cron_schedule import CronExpression, CronSchedule
 from microos.service._endpoint import Endpoint
@@ -153,7 +153,7 @@ class _Ticker:
         return tick, count - (tick is not None)
 
     async def _enqueue(self, command: AdvanceSchedule, tick: float) -> Verdict:
-        time = datetime.fromtimestamp(tick, UTC)
+        time = to_datetime(tick)
         id = f"{self._name}@{time:%Y-%m-%dT%H:%M:%SZ}"
         arguments = self._endpoint.encode((time,) if self._endpoint.parameters else ())
         with self._kernel.telemetry.recorder.span("publish", self._name, {"task": id}) as span:

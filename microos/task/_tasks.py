@@ -9,7 +9,6 @@ A task is stored first (`_machine.py`). The leader publishes it as an event once
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from datetime import datetime, timedelta  # det: argument types only, no clock is read
 from functools import partial
 from math import inf
 from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
@@ -22,6 +21,7 @@ from microos._base.codec import encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.kernel import Kernel
 from microos._values import UNTYPED
+from microos._values.times import Duration, Instant, to_seconds, to_unix_time
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -99,8 +99,8 @@ class Tasks(Handle):
         /,
         *arguments: *Arguments,
         id: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -110,8 +110,8 @@ class Tasks(Handle):
         /,
         *arguments: *Arguments,
         id: str = ...,
-        delay: float | timedelta | None = ...,
-        at: float | datetime | None = ...,
+        delay: Duration | None = ...,
+        at: Instant | None = ...,
         timeout: float = ...,
     ) -> TaskHandle[R]: ...
     @overload
@@ -158,8 +158,8 @@ class Tasks(Handle):
         self,
         *,
         id: str = "",
-        delay: float | timedelta | None = None,
-        at: float | datetime | None = None,
+        delay: Duration | None = None,
+        at: Instant | None = None,
         timeout: float = TIMEOUT,
     ) -> TaskEnqueuer:
         """Return a `TaskEnqueuer`, whose `enqueue` method applies these options.
@@ -182,8 +182,8 @@ class Tasks(Handle):
         contract: TypedContract,
         body: bytes,
         id: str = "",
-        delay: float | timedelta | None = None,
-        at: float | datetime | None = None,
+        delay: Duration | None = None,
+        at: Instant | None = None,
         timeout: float = TIMEOUT,
     ) -> TaskHandle[Any]:
         if id != "":
@@ -279,18 +279,12 @@ class Tasks(Handle):
     def _new_id(self) -> str:
         return self._kernel.runtime.entropy(ID_BYTES).hex()
 
-    def _due_time(self, delay: float | timedelta | None, at: float | datetime | None) -> float:
+    def _due_time(self, delay: Duration | None, at: Instant | None) -> float:
         """Return the Unix time at which something is due, or 0 if it is due immediately."""
         if delay is not None and at is not None:
             raise TypeError("pass either `delay` or `at`, not both")
-        if isinstance(at, datetime):
-            if at.utcoffset() is None:
-                raise ValueError(
-                    f"`at` must have a time zone, got {at!r}; use datetime.now(UTC) or astimezone()"
-                )
-            at = at.timestamp()
-        if isinstance(delay, timedelta):
-            delay = delay.total_seconds()
+        at = None if at is None else to_unix_time("at", at)
+        delay = None if delay is None else to_seconds(delay)
         if at is not None:
             require_seconds("at", at)
         elif delay is not None:
