@@ -361,7 +361,7 @@ class Node(Handle):
                 add = self.tasks._add_worker if endpoint.is_task else self.event._add_consumer
                 add(durable, host.subscriber(endpoint))
         if schedules := [each for service in services for each in service._schedules]:
-            from microos.task._cron import start_schedules  # It needs an extra.
+            from microos.task._cron import start_schedules  # Most nodes have no schedule.
 
             start_schedules(self._task_inspector, self.sync, schedules)
 

@@ -26,7 +26,8 @@ def to_unix_time(name: str, instant: Instant) -> float:
         return instant
     if instant.utcoffset() is None:
         raise ValueError(
-            f"`{name}` must have a time zone, got {instant!r}; use datetime.now(UTC) or astimezone()"
+            f"`{name}` must have a time zone, got {instant!r}; "
+            "use datetime.now(UTC) or astimezone()"
         )
     return instant.timestamp()
 

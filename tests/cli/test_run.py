@@ -28,7 +28,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     [
         ("shop/orders.py", "expected MODULE:ATTRIBUTE, such as shop.orders:service"),
         ("run_god.orders:service", "there is no module named 'run_god'"),
-        ("run_good:servce", "no attribute 'servce'; did you mean run_good:service?"),
+        ("run_good:services", "no attribute 'services'; did you mean run_good:service?"),
         ("run_good:microos", "expected a microos.Service, got module"),
         ("run_good:service run_good:service", "'good' is listed twice"),
         ("run_bad:service", "line 1, in <module>\n    import missing_dependency\nModuleNotFound"),

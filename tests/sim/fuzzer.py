@@ -88,6 +88,9 @@ class MessageFuzzer:
             case inspect.VarTupleType() | inspect.ListType():
                 items = [self._value(info.item_type) for _ in range(self._size(info, [0, 1, 2, 5]))]
                 return items if isinstance(info, inspect.ListType) else tuple(items)
+            case inspect.FrozenSetType():
+                size = self._size(info, [0, 1, 2, 5])
+                return frozenset(self._value(info.item_type) for _ in range(size))
             case inspect.DictType():
                 size = self._size(info, [0, 1, 2])
                 return {
