@@ -53,7 +53,7 @@ CONSOLE_PORT = 7980
 GRACE_PERIOD = 0.5
 """The default `shutdown.grace_period`, in seconds, because nobody wants to wait for a reload."""
 
-STOP_TIMEOUT = 1.2
+STOP_TIMEOUT = 1.0
 """Seconds after Ctrl-C at which services and applications are killed. They hold no data."""
 
 RELOAD_TIMEOUT = 3.0
@@ -303,6 +303,7 @@ class _DevSupervisor(Supervisor):
             seeds=(),
             bootstrap="solo",
             data_dir=DEV_ADDRESS_FILE.parent / "data",
+            gossip={"leave_timeout": 0.05},  # It stops last, so there is nobody to tell.
             raft={"observer": False, "voters": 1},
             ring={"participate": True, "batch_window": 0.01, "batch_window_max": 0.01},
         )

@@ -11,7 +11,11 @@ RUNNERS = {
 
 def run_runner(name: str, arguments: Sequence[str]) -> int:
     """Run one of `RUNNERS` and return its exit code."""
+    from microos._cli.exits import INTERRUPTED  # Every command imports this module.
+
     try:
         return int(import_module(f"microos._cli.{name}").main(arguments))
     except SystemExit as ended:  # Raised by argparse.
         return int(ended.code or 0)
+    except KeyboardInterrupt:  # The command hasn't installed its signal handlers yet.
+        return INTERRUPTED

@@ -1,12 +1,4 @@
-"""The FastAPI integration: `install`, and dependencies that provide the node.
-
-app = FastAPI()
-install(app, stock)
-
-@app.post("/orders")
-async def order(order: Order, node: NodeDep) -> int:
-    return await node.call(take, order)
-"""
+"""The FastAPI integration: `install`, and dependencies that provide the node."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The Flask extension.
-
-app = Flask(__name__)
-node = Microos(app, stock).node
-"""
+"""The Flask extension, which runs a node in each worker process."""
 
 from __future__ import annotations
 
