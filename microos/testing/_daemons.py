@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
@@ -76,14 +76,25 @@ def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOU
         time.sleep(POLL_INTERVAL)
 
 
-_PORTS = random.SystemRandom().sample(range(15_000, 30_000), 15_000)
-"""Candidate ports in random order. Each port is used at most once per test process."""
+PORT_BLOCKS = range(15_000, 30_000, 100)
+"""The first port of each block. They all lie below the ephemeral range."""
+
+_unused_ports: list[int] = []
 
 
 def free_port() -> int:
-    """Return a loopback port that is free for both UDP and TCP, outside the ephemeral range."""
+    """Return a loopback port that is free for both UDP and TCP, outside the ephemeral range.
+
+    No other call returns the same port while this process runs, even in another process, so it
+    stays available to a node that starts late or restarts during a parallel test run.
+
+    Raises:
+        OSError: If all ports have been handed out.
+    """
     while True:
-        port = _PORTS.pop()
+        if not _unused_ports:
+            _unused_ports.extend(_reserve_port_block())
+        port = _unused_ports.pop()
         with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
             try:
                 tcp.bind(("127.0.0.1", port))
@@ -91,6 +102,17 @@ def free_port() -> int:
             except OSError:
                 continue
             return port
+
+
+def _reserve_port_block() -> list[int]:
+    """Bind a block's first port until the process exits, and return the others in random order."""
+    sample, size = random.SystemRandom().sample, PORT_BLOCKS.step
+    for first in sample(PORT_BLOCKS, len(PORT_BLOCKS)):
+        with socket.socket() as marker, suppress(OSError):
+            marker.bind(("127.0.0.1", first))
+            marker.detach()
+            return sample(range(first + 1, first + size), size - 1)
+    raise OSError("all test ports are reserved; run fewer test processes at a time")
 
 
 class Process:
