@@ -104,7 +104,8 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
     has_overloads = {
         part.name
         for part in node.body
-        if isinstance(part, ast.FunctionDef) and "overload" in _decorators(part)
+        if isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef)
+        and "overload" in _decorators(part)
     }
     for part in node.body:
         match part:

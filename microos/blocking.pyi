@@ -867,9 +867,6 @@ class Tasks:
     def enqueue(
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
-    def enqueue(
-        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
-    ) -> TaskHandle[Any]: ...
     def with_options(
         self,
         *,
@@ -894,9 +891,6 @@ class TaskEnqueuer:
     def enqueue(
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
-    def enqueue(
-        self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
-    ) -> TaskHandle[Any]: ...
 
 class TaskHandle(Generic[R]):
     id: str

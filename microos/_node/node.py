@@ -454,7 +454,7 @@ class Node(Handle):
     def call(
         self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
-    @any_thread
+    @any_thread  # type: ignore[misc]  # mypy can't match `*Arguments` against `Any`.
     def call(self, callee: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call an endpoint on the best available instance of its service.
 

@@ -320,15 +320,15 @@ def _bind(
         limiter: RateLimiter, call: Call, incoming: IncomingCall
     ) -> tuple[Any, ...]:
         """Apply a keyed rate limit, before decoding the arguments if the key doesn't need them."""
-        arguments: tuple[Any, ...]
         if endpoint.rate_key is not None:
-            key, arguments = await decode_keyed(incoming)
+            keyed: tuple[Any, tuple[Any, ...]] = await decode_keyed(incoming)
+            key, decoded = keyed
             await limiter.admit(key, call.deadline)
-            return arguments
+            return decoded
         assert endpoint.limit is not None
         keys = {BY_SERVICE: call.caller, BY_ACCOUNT: call.identity and call.identity.name}
         await limiter.admit(keys[str(endpoint.limit.key)], call.deadline)
-        arguments = await decode(incoming)
+        arguments: tuple[Any, ...] = await decode(incoming)
         return arguments
 
     async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:

@@ -118,7 +118,7 @@ class Tasks(Handle):
     async def enqueue(
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
-    @in_caller
+    @in_caller  # type: ignore[misc]  # mypy can't match `*Arguments` against `Any`.
     async def enqueue(
         self, task: Callable[..., Any], /, *arguments: Any, **keywords: Any
     ) -> TaskHandle[Any]:

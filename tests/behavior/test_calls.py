@@ -73,7 +73,7 @@ async def test_keywords_reach_the_handler_even_if_they_name_an_option(app: App) 
         await node.with_options(version="2").call(find, key="a")
     assert await node.call(find, "a", key="affinity") == ["a", 1, 0, 9]
     with pytest.raises(TypeError, match=r"shop\.find\(\) got multiple values for argument 'key'"):
-        await node.with_options().call(find, "a", key="b")
+        await node.with_options().call(find, "a", key="b")  # type: ignore[misc]
     with pytest.raises(RejectedError, match=r"has a parameter 'timeout'.*with_options"):
         await node.call(untyped, "a", timeout=30)
 

@@ -55,7 +55,7 @@ async def test_a_task_runs_once_per_id_and_reports_its_result_or_error(app: App)
     with pytest.raises(BouncedError) as bounced:
         await (await node.tasks.enqueue(bounce, id=7, at="shop")).result(timeout=PATIENCE)
     assert bounced.value.address == "7@shop"
-    assert (await node.tasks.enqueue(bounce, 7, at="shop", id="b-1")).id == "b-1"
+    assert (await node.tasks.enqueue(bounce, 7, at="shop", id="b-1")).id == "b-1"  # type: ignore[misc, arg-type]
     untyped = microos.remote("mailer.bounce", returns=None)
     named = await node.tasks.with_options(id="b-2").enqueue(untyped, id=8, at="web")
     assert named.id == "b-2"

@@ -157,7 +157,8 @@ class TestCache:
         bucket = node.kv.bucket(name)
         items = [bucket.read(key) for key, value in bucket.scan() if value]
         found = sorted(each.expires or 1e9 for each in items if each)
-        ttls = sorted(each or 1e9 for each in theirs._expire_info.values() if not each or each > 0)
+        expiries = [1e9 if each is None else each for each in theirs._expire_info.values()]
+        ttls = sorted(each for each in expiries if each > 0)
         assert found == pytest.approx(ttls, abs=250)
 
     def test_add_and_incr_are_atomic(self) -> None:

@@ -112,7 +112,7 @@ async def wrong_with_keywords(node: microos.Node) -> None:
     await node.call(search, 1, exakt=True)  # type: ignore[call-arg]
     await node.call(search, key="a")  # type: ignore[arg-type, call-arg]
     await node.call(search, 1, 2, 3, True)  # type: ignore[arg-type, call-arg]
-    await node.tasks.with_options().enqueue(archive, id="a")  # type: ignore[arg-type]
+    await node.tasks.with_options().enqueue(archive, id="a")  # type: ignore[call-overload]
     await node.with_options(timeout="1").call(search, 1)  # type: ignore[arg-type]
     await node.with_options().call(search, 1, timeout=1.0)  # type: ignore[call-arg]
 
