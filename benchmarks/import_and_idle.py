@@ -10,6 +10,8 @@
 | `client.asyncio_ms` | time until a client of three daemons is ready, best of ten | 100 ms |
 | `client.asyncio_mb` | the memory that this adds | 10 MB |
 | `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` | 100 ms, 10 MB |
+| `dev.start_s`, `dev.restart_s` | until `microos dev` is ready with `examples/shop` | 3 s |
+| `dev.stop_s` | until Ctrl-C has ended it | 2 s |
 | `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node | 1% of a core |
 | `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
 
@@ -26,6 +28,8 @@ import argparse
 import json
 import os
 import platform
+import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -43,6 +47,7 @@ SETTLE = 10.0
 """Seconds to let the newly formed cluster settle before measuring."""
 
 RESULT = Path(__file__).parent / "results" / "import_and_idle.txt"
+SHOP = Path(__file__).parents[1] / "examples" / "shop"
 
 OPENING = """
 import asyncio, os, time
@@ -170,6 +175,30 @@ def _run_repeatedly(script: str, *arguments: str) -> list[tuple[float, ...]]:
     return list(zip(*(map(float, output.split()) for output in outputs[1:]), strict=True))
 
 
+def measure_dev() -> list[Measurement]:
+    """Run the shop with `microos dev`, first without its data directory and then with it."""
+    runs = []
+    with tempfile.TemporaryDirectory(prefix="microos-bench-") as folder:
+        shutil.copytree(SHOP, folder, ignore=shutil.ignore_patterns(".*"), dirs_exist_ok=True)
+        project = Path(folder, "pyproject.toml")
+        project.write_text(project.read_text().replace("port = 8000", "port = 0"))
+        command = [str(Path(sys.executable).with_name("microos")), "dev"]
+        for _ in range(2):
+            began = time.monotonic()
+            with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as dev:
+                is_ready = any(b"ready in" in line for line in dev.stdout or ())
+                ready = time.monotonic()
+                dev.send_signal(signal.SIGINT)
+                dev.communicate()
+            assert is_ready and dev.returncode == 0, f"run `microos dev` in {SHOP} to see the error"
+            runs.append((ready - began, time.monotonic() - ready))
+    return [
+        Measurement("dev.start_s", runs[0][0], 3.0, "s", "without a data directory"),
+        Measurement("dev.restart_s", runs[1][0], 3.0, "s", "with a data directory"),
+        Measurement("dev.stop_s", max(stop for _, stop in runs), 2.0, "s", "worse of both runs"),
+    ]
+
+
 def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Measurement]:
     """Measure the CPU and memory usage of an idle cluster."""
     with (
@@ -259,6 +288,7 @@ def main() -> int:
     measurements = [
         *measure_opening(),
         *measure_clients(),
+        *measure_dev(),
         *measure_idle(10.0 if options.quick else 30.0, report),
     ]
     text = f"{about}\n\n{table(measurements)}\n"

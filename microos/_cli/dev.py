@@ -228,7 +228,7 @@ def _is_app(found: Any) -> bool:
     return callable(found) and not isinstance(found, type)
 
 
-def _serve_app(target: str, listener: socket.socket, link: WorkerLink) -> int:
+def _serve_app(target: str, listener: socket.socket, grace_period: float, link: WorkerLink) -> int:
     """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
     import uvicorn  # Only these workers need it.
 
@@ -254,7 +254,7 @@ def _serve_app(target: str, listener: socket.socket, link: WorkerLink) -> int:
             app,
             interface="asgi3" if is_asgi else "wsgi",
             log_config=None,
-            timeout_graceful_shutdown=GRACE_PERIOD,  # type: ignore[arg-type]
+            timeout_graceful_shutdown=grace_period,  # type: ignore[arg-type]
         )
     )
     link.report("imported")
@@ -346,7 +346,7 @@ class _DevSupervisor(Supervisor):
             listener = listeners[key] = self._listeners.get(key) or _listen(each)
             urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
             names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
-            serve = partial(_serve_app, each.app, listener)
+            serve = partial(_serve_app, each.app, listener, settings.shutdown.grace_period)
             workers += (_AppWorker(name, serve, "forkserver") for name in names)
         for key in self._listeners.keys() - listeners.keys():
             self._listeners[key].close()

@@ -135,12 +135,10 @@ class Deployment:
             name: ask("account.create", name=name, scopes=held)["secret"]
             for name, held in scopes.items()
         }
-        self.headers = {
-            name: {
-                "Authorization": f"Bearer {ask('token.issue', name=name, secret=secrets[name])['token']}"
-            }
-            for name in ("ann", "bob")
-        }
+        self._headers = {}
+        for name in ("ann", "bob"):
+            token = ask("token.issue", name=name, secret=secrets[name])["token"]
+            self._headers[name] = {"Authorization": f"Bearer {token}"}
         self._environments = {}
         for name in ("stock", "web"):
             own = self._environments[name] = environment | {
@@ -162,7 +160,7 @@ class Deployment:
         """Send a request, and repeat it while the worker or the service is still starting."""
 
         def send() -> httpx.Response | None:
-            response = client.get(path, headers=self.headers.get(user))
+            response = client.get(path, headers=self._headers.get(user))
             return None if response.status_code == 503 else response
 
         return cast(httpx.Response, eventually(send, f"{path} is available"))

@@ -181,11 +181,17 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     for name, text in (blocks("running.md", "python") | blocks("running.md", "toml")).items():
         (project.path / name).write_text(text.replace("8000", str(port)))
     (project.path / "docs").mkdir()
-    code = stock.read_text()
+    project.environment["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "1m"
+    code, url = stock.read_text(), f"http://127.0.0.1:{port}/stock/book"
 
     def responds(matches: Callable[[str], bool]) -> None:
-        url = f"http://127.0.0.1:{port}/stock/book"
         eventually(lambda: matches(httpx.get(url, timeout=TIMEOUT).text), "the expected response")
+
+    def has_reloaded() -> bool:
+        # uvicorn closes a connection that it has accepted if it stops before reading the request.
+        with suppress(httpx.TransportError):
+            assert httpx.get(url, timeout=TIMEOUT).json() == {"left": 5}
+        return len(project.find("ready in")) > 1
 
     dev = project.start("dev --console-port 0", "docs")
     project.wait_for("ready in")
@@ -193,6 +199,9 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     assert httpx.get(project.find(r"console: (\S+)")[0]).status_code == 200
     assert project.run("config set shop.limit 4711", "docs") == 0
     assert project.run("kv put carts ann 4712") == 0
+
+    stock.write_text(code + "\n")
+    eventually(has_reloaded, "the reload has finished")
 
     stock.write_text(code + "1 / 0\n")
     project.wait_for(r"stock +\| ZeroDivisionError")
