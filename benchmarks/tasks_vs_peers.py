@@ -40,6 +40,7 @@ import _harness
 import import_and_idle
 import msgspec
 import uvloop
+from _chart import RESULTS
 from _harness import Claim, Comparison, Round, Side, free_ports, running, server, worker
 from client_vs_peers import HOST, client_settings, is_listening, serve_forever
 from import_and_idle import Measurement, cpu_time, private_memory
@@ -54,7 +55,7 @@ IN_FLIGHT = 64
 WAITING = 100_000
 TIMEOUT = 120.0
 PEERS = ("celery", "taskiq")
-RESULT = _harness.RESULTS / "tasks_vs_peers.txt"
+RESULT = RESULTS / "tasks_vs_peers.txt"
 
 service = microos.Service("bench")
 
