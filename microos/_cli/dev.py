@@ -338,11 +338,12 @@ class _DevSupervisor(Supervisor):
         """Read the configuration, and return the workers that it describes."""
         project, settings = read_project(), Settings.load()
         workers, listeners, urls = [], {}, {}
+        labels = _labels([*project.services, *(each.app for each in project.apps)])
         for target in project.services:
             process = ServiceProcess([target], settings, _start_logging)
-            workers.append(Worker(_label(target), partial(_serve_node, process), "forkserver"))
+            workers.append(Worker(labels[target], partial(_serve_node, process), "forkserver"))
         for each in project.apps:
-            key, name = each.port or each.app, _label(each.app)
+            key, name = each.port or each.app, labels[each.app]
             listener = listeners[key] = self._listeners.get(key) or _listen(each)
             urls[name] = f"http://{HOST}:{listener.getsockname()[1]}"
             names = [f"{name}.{n + 1}" for n in range(each.workers)] if each.workers > 1 else [name]
@@ -486,8 +487,14 @@ class _DevSupervisor(Supervisor):
                 data = data[os.write(1, data) :]
 
 
-def _label(target: str) -> str:
-    """Return the prefix of a target's output, such as `orders` for `shop.orders:service`."""
+def _labels(targets: Sequence[str]) -> dict[str, str]:
+    """Return the prefix of each target's output, such as `orders` for `shop.orders:service`."""
+    short = {target: _short_name(target) for target in targets}
+    names = list(short.values())
+    return {target: name if names.count(name) == 1 else target for target, name in short.items()}
+
+
+def _short_name(target: str) -> str:
     generic = ("service", "app", "application", "main", "asgi", "wsgi")
     names = target.replace(":", ".").split(".")
     return next((name for name in reversed(names) if name not in generic), names[0])

@@ -13,6 +13,7 @@ then count as a second signal. A supervised worker therefore aborts only when it
 
 from __future__ import annotations
 
+import atexit
 import faulthandler
 import gc
 import multiprocessing
@@ -95,6 +96,10 @@ def _run_worker(
     finally:
         exit_soon()
         gc.freeze()  # Collecting every module at exit takes longer than stopping the node.
+        # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, which must run
+        # after the other threads have ended.
+        threading._shutdown()  # type: ignore[attr-defined]
+        atexit._run_exitfuncs()
 
 
 @dataclass(eq=False)

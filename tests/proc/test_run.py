@@ -200,11 +200,12 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     assert project.run("config set shop.limit 4711", "docs") == 0
     assert project.run("kv put carts ann 4712") == 0
 
-    stock.write_text(code + "\n")
+    stock.write_text(code + "import atexit\natexit.register(print, 'exit handler')\n")
     eventually(has_reloaded, "the reload has finished")
 
     stock.write_text(code + "1 / 0\n")
     project.wait_for(r"stock +\| ZeroDivisionError")
+    project.wait_for(r"stock +\| exit handler")
     responds(lambda text: "ZeroDivisionError" in text)
     stock.write_text(code.replace("SELECT 5", "SELECT 6"))
     responds(lambda text: '"left":6' in text)
