@@ -65,7 +65,7 @@ node_modules/ready: package.json .venv/group-format
 	$(NPM) install --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error
 	@touch $@
 
-demo: $(BASE)
+demo: .venv/group-demo
 	$(BIN)/python examples/cluster.py $(if $(KEEP),--keep)
 
 # The tests that `make test` leaves to `make test-all`.
@@ -111,7 +111,7 @@ fix: .venv/group-format node_modules/ready
 upgrade-pins: .venv/group-pins
 	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --system-certs \
 		--no-header --no-annotate --output-file constraints.txt pyproject.toml --all-extras \
-		$(addprefix --group ,test test-all coverage format types install pins site bench)
+		$(addprefix --group ,demo test test-all coverage format types install pins site bench)
 
 sim: $(READY)
 	$(BIN)/python -m tests.sim $(if $(LAYER),--layer $(LAYER)) \

@@ -2,9 +2,9 @@
 
     python examples/cluster.py [--nodes N] [--json] [--keep]
 
-The demo starts five `microos-node` daemons and three `examples/shop.py` processes, which are nodes
-too, and exercises each package once. It then sends orders and writes to the nodes in turn, retrying
-each until it is acknowledged, while it kills nodes with SIGKILL:
+The demo starts five `microos-node` daemons and three `microos run` processes, which are nodes too
+and serve `examples/shop`, and exercises each package once. It then sends orders and writes to the
+nodes in turn, retrying each until it is acknowledged, while it kills nodes with SIGKILL:
 
     orders   ──1──2──3──…──────────────────────────────▶
     store    ──1──2──3──…──────────────────────────────▶
@@ -18,10 +18,11 @@ each until it is acknowledged, while it kills nodes with SIGKILL:
 Finally, it checks that:
 
 - every order exists and no item was sold twice,
+- every order's mails were sent, including the delayed tasks that waited while nodes died,
 - every node has every acknowledged write, exactly once,
 - no call failed on a running node.
 
-The exit status is 0 if all checks pass. Otherwise it is 1, and the output says which log to read.
+The exit status is 0 if all checks pass. Otherwise it is 1, and the output ends with a node's log.
 With `--keep` the cluster keeps running, with an occasional order, until Ctrl-C.
 
 `demo/processes.py` runs the nodes, `demo/packages.py` exercises each package, `demo/traffic.py`
@@ -44,6 +45,9 @@ from demo.scenes import SCENES, keep_running
 from demo.screen import Screen, live_view
 from microos.errors import MicroosError
 
+LOG_LINES = 40
+"""How many lines of a node's log to print after a failure."""
+
 
 def main() -> int:
     options = _options()
@@ -53,8 +57,9 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="microos-demo-"))
     screen = Screen(_ignore if options.json else _print)
     is_live = sys.stdout.isatty() and not options.json and _has("rich")
+    cluster = Cluster(options.nodes, folder, has_http=_has("uvicorn"))
     try:
-        with Cluster(options.nodes, folder, has_http=_has("uvicorn")) as cluster:
+        with cluster:
             with contextlib.ExitStack() as stack:
                 if is_live:
                     screen.print_line = _ignore
@@ -69,18 +74,23 @@ def main() -> int:
         print("interrupted; all nodes have been killed", file=sys.stderr)
         shutil.rmtree(folder)
         return 130
-    except (CheckFailedError, MicroosError) as error:
-        return _failed(error, screen, folder)
+    except (AssertionError, CheckFailedError, MicroosError) as error:
+        return _failed(error, cluster, screen, folder)
     shutil.rmtree(folder)
     return 0
 
 
-def _failed(error: Exception, screen: Screen, folder: Path) -> int:
+def _failed(error: Exception, cluster: Cluster, screen: Screen, folder: Path) -> int:
     node = error.node if isinstance(error, CheckFailedError) else None
     step = screen.rows[-1].what.strip() if screen.rows else "start"
     where = f" on {node.name}" if node is not None else ""
     log = node.log if node is not None else folder / "*.log"
     print(f"FAILED at “{step}”{where}: {error}\nsee {log} (all in {folder})", file=sys.stderr)
+    # The error may be a mere consequence of another node's death.
+    for each in cluster.crashed or ([node] if node is not None else []):
+        state = f"exited with status {each.wait()}" if each in cluster.crashed else "was running"
+        lines = each.log.read_text(errors="replace").splitlines()[-LOG_LINES:]
+        print(f"\n{each.name} {state}; {each.log} ends with:", *lines, sep="\n", file=sys.stderr)
     return 1
 
 

@@ -3,11 +3,21 @@
 python examples/rpc_calls.py        runs the server and client in one process, then exits
 """
 
+from dataclasses import dataclass
+
 import trio
 
-import contract
 import microos
-from contract import Receipt
+
+
+@dataclass(frozen=True)
+class Receipt:
+    order_id: str
+    charged_cents: int
+
+
+remote_charge = microos.remote("payments.charge", returns=Receipt, idempotent=True)
+"""A stub, for callers that don't import the service's code."""
 
 payments = microos.Service("payments", version="2.0.1")
 
@@ -22,7 +32,7 @@ async def charge(order_id: str, card: str, amount_cents: int) -> Receipt:
 
 async def pay(node: microos.Node, order_id: str, card: str, amount_cents: int) -> Receipt | None:
     try:
-        return await node.call(contract.charge, order_id, card, amount_cents, timeout=1.5)
+        return await node.call(remote_charge, order_id, card, amount_cents, timeout=1.5)
     except microos.UnavailableError as error:  # The card wasn't charged, so a retry is safe.
         print(f"postponed {order_id}: {error}")
     except microos.UncertainError as error:  # It may have been charged, so check first.
@@ -37,7 +47,7 @@ async def main() -> None:
         assert await pay(node, "o-1", "4711", 995) is None  # No node serves payments yet.
     async with microos.open(payments) as node:
         await node.wait_ready()
-        # You can call the handler itself or its stub in `contract`; both return a typed Receipt.
+        # You can call the handler itself or its stub; both return a typed Receipt.
         receipt = await node.call(charge, "o-2", "4711", 1995)
         assert await pay(node, "o-2", "4711", 1995) == receipt
         assert await pay(node, "o-3", "4711", 0) is None

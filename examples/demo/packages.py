@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from itertools import count
 
-from demo.processes import Node
+from demo.processes import CUSTOMER, Node
 from microos.errors import UnavailableError
 from microos.testing import eventually
 
@@ -22,8 +22,8 @@ _numbers = count(1)
 def place_order(node: Node) -> str:
     """Place an order for several of the demonstrations to inspect, and return its ID."""
     id = f"v-{next(_numbers)}"
-    node.call("stock.fill", ITEM, 1_000, 1_000)
-    node.call("orders.place", {"id": id, "item": ITEM, "count": 1})
+    node.call("stock.fill", ITEM, 1, 1_000, idempotent=False)
+    node.call("orders.place", {"id": id, "item": ITEM, "count": 1}, CUSTOMER)
     return id
 
 
@@ -46,9 +46,9 @@ def config(a: Node, b: Node) -> str:
 
 
 def db(a: Node, b: Node) -> str:
-    a.call("orders.archive", place_order(a))
+    place_order(a)
     found = b.ask("db.count", database="shop", table="orders", where={"item": ITEM})["count"]
-    return f"{found} archived orders contain a {ITEM}"
+    return f"{found} orders in the database contain a {ITEM}"
 
 
 def discovery(a: Node, b: Node) -> str:

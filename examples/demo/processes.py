@@ -19,10 +19,13 @@ from microos.testing import Process, free_port
 
 CLUSTER = "demo"
 DAEMON = str(Path(sys.executable).with_name("microos-node"))
-SHOP = (sys.executable, str(Path(__file__).parents[1] / "shop.py"))
+MICROOS = str(Path(sys.executable).with_name("microos"))
+SHOP = Path(__file__).parents[1] / "shop"
 
-SHOPS = (("orders", "payments"), ("payments", "stock"), ("stock", "orders"))
+SHOPS = (("orders", "mail"), ("mail", "stock"), ("stock", "orders"))
 """The services in each shop process. Each has two instances, so any one process can fail."""
+
+CUSTOMER = "ann@example.com"
 
 SECRET = generate_secret()
 """Required for issuing tokens. The user who runs the nodes can administer them without it."""
@@ -60,17 +63,19 @@ class Node(Process):
             super().start(*arguments)
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
-        """Start the process. The shop only takes node settings from the environment."""
+        """Start the process, with its settings in the environment."""
         own = {
             "MICROOS_NAME": self.name,
             "MICROOS_BIND": self.address,
             "MICROOS_CLUSTER": CLUSTER,
             "MICROOS_DATA_DIR": str(self.data),
             "MICROOS_SECRET": SECRET,
+            "SHOP_DATABASE": f"sqlite:///{self.data.parent}/shop.db",
             "MICROOS_RAFT__QUIET": "0.5",  # Shorten the seeds' wait for an existing cluster.
         }
         return subprocess.Popen(
             self.command,
+            cwd=SHOP,
             env={**os.environ, **own},
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -83,9 +88,9 @@ class Node(Process):
         self.should_run = self.in_service = False
         super().kill()
 
-    def call(self, endpoint: str, *arguments: object) -> Any:
-        """Call an idempotent endpoint of the shop through this node."""
-        return self.ask("call", endpoint=endpoint, arguments=arguments, idempotent=True)
+    def call(self, endpoint: str, *arguments: object, idempotent: bool = True) -> Any:
+        """Call an endpoint of the shop through this node."""
+        return self.ask("call", endpoint=endpoint, arguments=arguments, idempotent=idempotent)
 
 
 class Cluster:
@@ -100,9 +105,7 @@ class Cluster:
         ports = [free_port() for _ in range(count)]
         # Every daemon is a seed, so they are voters from the start. The shops join them.
         seeds = ",".join(f"127.0.0.1:{port}" for port in ports)
-        first = ["--db", f"shop=sqlite:///{folder}/shop.db"]
-        if has_http:
-            first += ["--http", f"127.0.0.1:{free_port()}"]
+        first = ["--http", f"127.0.0.1:{free_port()}"] if has_http else []
         self.nodes = [
             Node(f"n{i}", port, folder, DAEMON, "--join", seeds, *(first if i == 1 else ()))
             for i, port in enumerate(ports, 1)
@@ -112,11 +115,10 @@ class Cluster:
                 f"s{i}",
                 free_port(),
                 folder,
-                *SHOP,
-                *("--join", seeds),
-                *(option for name in names for option in ("--service", name)),
+                *(MICROOS, "run", "--join", seeds),
+                *(f"shop.{name}:service" for name in names),
             )
-            for i, names in enumerate([*SHOPS, ("orders", "payments", "stock")], 1)
+            for i, names in enumerate([*SHOPS, ("orders", "mail", "stock")], 1)
         )
 
     def __enter__(self) -> Self:
@@ -135,6 +137,11 @@ class Cluster:
     @property
     def running(self) -> list[Node]:
         return [node for node in self.all if node.should_run]
+
+    @property
+    def crashed(self) -> list[Node]:
+        """The nodes that have exited without being killed by the demo."""
+        return [node for node in self.running if not node.is_running]
 
     def leader(self) -> Node | None:
         """Return the leader if all running nodes agree on it."""
@@ -184,9 +191,8 @@ class Cluster:
                     return found
             except MicroosError as error:
                 last = f" ({error})"
-            for other in self.running:
-                if not other.is_running:
-                    raise CheckFailedError(f"the node exited with status {other.wait()}", other)
+            if crashed := self.crashed:
+                raise CheckFailedError("the node exited", crashed[0])
             if time.monotonic() > until:
                 raise CheckFailedError(
                     f"timed out after {TIMEOUT:g} s waiting until {what}{last}", node

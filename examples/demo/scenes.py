@@ -7,11 +7,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from demo.packages import PACKAGES, place_order
 from demo.processes import CLUSTER, CheckFailedError, Cluster, Node
 from demo.screen import Screen
-from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, count_of, order
+from demo.traffic import INITIAL_STOCK, ITEMS, Traffic, cart, check_order
 from microos.errors import MicroosError
 
 PROGRESS = 10
@@ -26,7 +27,7 @@ ORDER_INTERVAL = 0.2
 
 def form(cluster: Cluster, screen: Screen) -> None:
     """Start all daemons and shop processes simultaneously."""
-    expected = {"orders": 2, "payments": 2, "stock": 2}
+    expected = {"orders": 2, "mail": 2, "stock": 2}
     with screen.step("the cluster forms") as row:
         for node in (*cluster.nodes, *cluster.shops):
             node.start()
@@ -95,6 +96,7 @@ def survive_failures(cluster: Cluster, screen: Screen) -> None:
     traffic.stop()
     _check_calls(cluster, screen, traffic)
     _check_writes(cluster, screen, traffic)
+    _check_mails(cluster, screen, traffic.orders.count)
 
 
 def _kill_a_shop(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
@@ -107,7 +109,7 @@ def _kill_a_shop(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         )
         detected = time.monotonic() - killed
         traffic.wait_for_progress(PROGRESS)
-        row.detail = f"SIGKILL to {victim.name}, which served payments and stock"
+        row.detail = f"SIGKILL to {victim.name}, which served mail and stock"
     screen.add("  all other nodes declare it dead", detected, "detected by gossip")
     _add_gaps(screen, traffic, killed)
     with screen.step("all packages work while a node is dead") as row:
@@ -130,12 +132,13 @@ def _add_gaps(screen: Screen, traffic: Traffic, since: float) -> None:
 
 def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
     victim = _agreed_leader(cluster)
+    waiting = cluster.wait_until(partial(_waiting_mails, victim), "a delayed mail is waiting")
     with screen.step("the leader is killed, calls and writes continue") as row:
         killed = time.monotonic()
         victim.kill()
         detected, elected, leader = _wait_for_new_leader(cluster, victim, killed)
         traffic.wait_for_progress(PROGRESS)
-        row.detail = f"SIGKILL to {victim.name}"
+        row.detail = f"SIGKILL to {victim.name}, while {waiting} delayed mails were waiting"
     screen.add("  all other nodes declare it dead", detected, "detected by gossip")
     screen.add("  all nodes agree on a new leader", elected, leader.name)
     _add_gaps(screen, traffic, killed)
@@ -149,6 +152,10 @@ def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None
 
         cluster.wait(caught_up, f"it has applied the log up to {goal}", [victim])
         row.detail = f"{victim.name} has applied the log up to {goal}"
+
+
+def _waiting_mails(node: Node) -> int:
+    return len(node.ask("task.list", name="mail.send", state="scheduled", limit=1000))
 
 
 def _wait_for_new_leader(
@@ -206,6 +213,18 @@ def _check_writes(cluster: Cluster, screen: Screen, traffic: Traffic) -> None:
         row.detail = f"{placed} orders found, the remaining stock is correct"
 
 
+def _check_mails(cluster: Cluster, screen: Screen, count: int) -> None:
+    def is_done(task_id: str, node: Node) -> bool:
+        task = node.ask("task.show", id=task_id)
+        return task is not None and task["state"] == "succeeded"
+
+    with screen.step("no event or delayed task was lost") as row:
+        for number in range(1, count + 1):
+            for task_id in (f"confirm-o-{number}", f"review-o-{number}"):
+                cluster.wait(partial(is_done, task_id), f"{task_id} has run", cluster.nodes[:1])
+        row.detail = f"{count} confirmations and {count} delayed mails were sent"
+
+
 def _check_config(node: Node, count: int) -> None:
     """Check with a linearizable read that every config write took effect exactly once."""
     state = node.ask("config.get", path="ledger", latest=True)
@@ -228,13 +247,10 @@ def _check_orders(cluster: Cluster, count: int) -> None:
     nodes = cluster.running
     for number in range(1, count + 1):
         node = nodes[number % len(nodes)]
-        expected = order(number)
-        found = node.call("orders.find", expected["id"])
-        if found != expected:
-            raise CheckFailedError(f"order {number} was lost: got {found}", node)
+        check_order(node, number, node.call("orders.find", cart(number)["id"]))
     sold = dict.fromkeys(ITEMS, 0)
     for number in range(1, count + 1):
-        sold[str(order(number)["item"])] += count_of(number)
+        sold[cart(number)["item"]] += cart(number)["count"]
     for item in ITEMS:
         node = nodes[0]
         left = node.call("stock.left", item)

@@ -15,8 +15,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
-from demo.processes import TIMEOUT, CheckFailedError, Cluster, Node
+from demo.processes import CUSTOMER, TIMEOUT, CheckFailedError, Cluster, Node
 from microos.errors import MicroosError, UnavailableError, UncertainError, root_cause
 
 INTERVAL = 0.02
@@ -25,6 +26,9 @@ INTERVAL = 0.02
 ITEMS = ("book", "pen", "lamp")
 INITIAL_STOCK = 100_000
 PRICE_CENTS = 250
+
+REVIEW_DELAY = 5.0
+"""Seconds between an order and its second mail, so that tasks are waiting when a node dies."""
 
 
 class Worker(threading.Thread):
@@ -119,8 +123,9 @@ class Traffic:
     def start(self) -> None:
         """Fill the stock and start all threads."""
         node = self._cluster.running[0]
+        node.ask("config.set", path="mail.review_delay", value=REVIEW_DELAY)
         for item in ITEMS:
-            node.call("stock.fill", item, INITIAL_STOCK, PRICE_CENTS)
+            node.call("stock.fill", item, INITIAL_STOCK, PRICE_CENTS, idempotent=False)
         for worker in self.workers:
             worker.start()
 
@@ -172,19 +177,18 @@ def _write_store(node: Node, number: int) -> None:
     node.ask("kv.put", bucket="ledger", key=f"w{number:05}", value=number)
 
 
-def order(number: int) -> dict[str, object]:
-    """Return the order with this number."""
-    item = ITEMS[number % len(ITEMS)]
-    return {"id": f"o-{number}", "item": item, "count": 1 + number % 3, "card": "4711"}
+def cart(number: int) -> dict[str, Any]:
+    """Return the contents of the order with this number."""
+    return {"id": f"o-{number}", "item": ITEMS[number % len(ITEMS)], "count": 1 + number % 3}
 
 
-def count_of(number: int) -> int:
-    """Return how many items the order with this number contains."""
-    return 1 + number % 3
+def check_order(node: Node, number: int, found: dict[str, Any] | None) -> None:
+    """Raise `CheckFailedError` unless `found` is the order with this number."""
+    expected = cart(number)
+    expected |= {"customer": CUSTOMER, "total_cents": PRICE_CENTS * expected["count"]}
+    if found is None or not found.items() >= expected.items():
+        raise CheckFailedError(f"order {number}: expected {expected}, got {found}", node)
 
 
 def _place_order(node: Node, number: int) -> None:
-    receipt = node.call("orders.place", order(number))
-    expected = {"order_id": f"o-{number}", "charged_cents": PRICE_CENTS * count_of(number)}
-    if receipt != expected:
-        raise CheckFailedError(f"order {number}: expected {expected}, got {receipt}", node)
+    check_order(node, number, node.call("orders.place", cart(number), CUSTOMER))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import click
 import pytest
@@ -24,12 +25,11 @@ from tests.proc.processes import CLUSTER, Process, Processes, eventually, free_p
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-SHOP = Path(__file__).parents[2] / "examples" / "shop.py"
+SHOP = Path(__file__).parents[2] / "examples" / "shop"
 SECRET = format_key(bytes(32))
 SERVICES = {
-    "orders": ["archive", "find", "place"],
-    "payments": ["charge"],
-    "stock": ["fill", "left", "take"],
+    "orders": ["find", "history", "place"],
+    "stock": ["fill", "left", "products", "reservations", "settle", "take"],
 }
 
 Run = Callable[..., Ended]
@@ -50,7 +50,7 @@ def single_node(cluster: Processes) -> Process:
 
 
 @pytest.fixture(scope="module")
-def shop(single_node: Process) -> Iterator[str]:
+def shop(cluster: Processes, single_node: Process) -> Iterator[str]:
     """Run the shop as a second node and yield its address."""
     address = f"127.0.0.1:{free_port()}"
     own = {
@@ -58,12 +58,14 @@ def shop(single_node: Process) -> Iterator[str]:
         "MICROOS_CLUSTER": CLUSTER,
         "MICROOS_NAME": "shop",
         "MICROOS_SECRET": SECRET,
+        "SHOP_DATABASE": f"sqlite:///{cluster.folder}/shop.db",
     }
+    targets = [f"shop.{name}:service" for name in SERVICES]
     with subprocess.Popen(
-        [sys.executable, SHOP, "--join", single_node.address],
+        [Path(sys.executable).with_name("microos"), "run", *targets, "--join", single_node.address],
+        cwd=SHOP,
         env={**os.environ, **own},
-        stdout=subprocess.PIPE,
-        text=True,
+        stdout=subprocess.DEVNULL,
     ) as process:
         try:
             # While ownership changes, even a rejected write may bump a value's version.
@@ -119,19 +121,20 @@ def data(result: Ended) -> Any:
 
 
 def test_call_prints_the_result_or_the_rejection(microos: Run) -> None:
-    assert data(microos("call", "stock.fill", '"book"', "5", "250", "--idempotent")) <= 5
-    order = {"id": "o-1", "item": "book", "count": 2, "card": "4711"}
+    name = uuid4().hex  # The test runs twice on one cluster.
+    item, cart = json.dumps(name), {"id": name, "item": name, "count": 2}
+    assert data(microos("call", "stock.fill", item, "5", "250")) == 5
 
-    receipt = data(microos("call", "orders.place", json.dumps(order), "--idempotent"))
-    too_many = microos("call", "stock.take", '"book"', '"o-2"', "9")
-    wrong = microos("call", "stock.take", "1", "2", '"x"')
+    order = data(microos("call", "orders.place", json.dumps(cart), '"ann"', "--idempotent"))
+    too_many = microos("call", "stock.take", json.dumps({"item": name, "count": 9}))
+    wrong = microos("call", "stock.fill", "1", "2", '"x"')
     unknown = microos("call", "stock.burn")
     unserved = microos("call", "nobody.knows", "--timeout", "1")
 
-    assert receipt == {"order_id": "o-1", "charged_cents": 500}
-    assert data(microos("call", "orders.find", '"o-1"')) == order
-    assert data(microos("call", "stock.left", '"book"')) == 3
-    assert (too_many.returncode, "cannot take 9 of 'book': 3 left" in too_many.stderr) == (5, True)
+    assert order == {**cart, "customer": "ann", "total_cents": 500, "placed": order["placed"]}
+    assert data(microos("call", "orders.find", item)) == order
+    assert data(microos("call", "stock.left", item)) == 3
+    assert (too_many.returncode, f"take 9 of {name!r}: 3 left" in too_many.stderr) == (5, True)
     assert (wrong.returncode, "$[0]" in wrong.stderr) == (5, True)
     assert (unknown.returncode, unserved.returncode) == (5, 3)
 
@@ -245,7 +248,7 @@ logs --limit 5
 log level shop debug --for 1
 traces --service orders
 trace {trace}
-call stock.fill "pen" 5 250 --idempotent
+call stock.left "pen" --idempotent
 route orders
 publish order.packed 1
 config set limits {"per_minute":5}
@@ -265,7 +268,7 @@ kv get carts ann
 kv incr visits home
 kv delete carts ann --yes
 db list shop
-db put shop orders o-1 {"id":"o-1","item":"pen","count":1,"card":"1"}
+db put shop orders o-1 {"id":"o-1","item":"pen","total_cents":250}
 db read shop orders o-1
 db search shop orders item=pen
 db count shop orders
@@ -322,7 +325,7 @@ WITH_OWN_TESTS = {
     *("account recover", "console"),  # These need a secret or HTTP.
     # These need a cluster that uses join tokens.
     *(f"cluster {operation}" for operation in ("list", "revoke", "rotate", "secret", "token")),
-    "completion",  # Doesn't need a node.
+    *("completion", "run", "dev"),  # These don't connect to a node.
 }
 
 
@@ -349,8 +352,7 @@ def test_every_command_works_on_any_node_and_prints_json(any_node: Run, tmp_path
     microos = any_node
     data(microos("call", "stock.fill", '"pen"', "5", "250"))
     order = {"id": "o-9", "item": "pen", "count": 1}
-    data(microos("call", "orders.place", json.dumps(order), "--idempotent"))
-    assert data(microos("call", "orders.archive", '"o-9"')) is None
+    data(microos("call", "orders.place", json.dumps(order), '"ann"', "--idempotent"))
     known = {"file": str(tmp_path / "backup")}
     known["trace"] = data(microos("traces", "--text", "orders.place", "--json"))[0]["id"]
 
@@ -421,7 +423,7 @@ def test_shell_completion_offers_names_from_the_cluster(
     assert completed("call --on sh") == ["shop"]
     assert completed("config get li") == ["limits"]
     assert completed("kv scan ca") == ["carts"]
-    assert completed("event tail order.p") == ["order.packed"]
+    assert completed("event tail order.pa") == ["order.packed"]
     assert completed("db search shop o") == ["orders"]
     assert "orders" in completed("services ")
     script = """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -42,6 +43,7 @@ STEPS = (
     "no call failed",
     "no acknowledged write was lost",
     "no order was lost, no item was sold twice",
+    "no event or delayed task was lost",
 )
 
 
@@ -109,14 +111,19 @@ def test_interrupted_demo_leaves_no_process_and_no_file(
 
 
 @pytest.mark.linux("/proc")
-def test_failed_demo_names_the_log_to_read(tmp_path: Path, demo: subprocess.Popen[str]) -> None:
+def test_failed_demo_shows_the_log_of_the_dead_node(
+    tmp_path: Path, demo: subprocess.Popen[str]
+) -> None:
     eventually(lambda: len(nodes_of(tmp_path)) >= 7, "all nodes have started")
+
+    (folder,) = tmp_path.iterdir()
+    eventually(lambda: (folder / "n1.log").read_text(), "the first node has logged something")
 
     # Avoid the last process, which may be a short-lived child of a node.
     os.kill(nodes_of(tmp_path)[0], signal.SIGKILL)
     _, errors = demo.communicate(timeout=DEMO_TIMEOUT)
 
     assert demo.returncode == 1
-    (folder,) = tmp_path.iterdir()
-    assert any(str(log) in errors for log in folder.glob("*.log"))
+    (log,) = re.findall(r"exited with status -9; (.*) ends with:", errors)
+    assert "\n".join(Path(log).read_text().splitlines()[-5:]) in errors
     assert nodes_of(tmp_path) == []

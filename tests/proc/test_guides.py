@@ -265,9 +265,10 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
 def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
     folder.write(blocks("trio.md", "python"))
 
-    process = folder.start("python shop.py")
+    assert folder.run("python restock.py") == "left: 110", folder.log
+    process = folder.start(commands("trio.md", "microos run")[0])
 
-    eventually(lambda: "left: 99" in folder.log, f"the application has called itself: {folder.log}")
+    eventually(lambda: "front_end=trio" in folder.log, f"the service is ready: {folder.log}")
     process.send_signal(signal.SIGTERM)
     assert process.wait(TIMEOUT) == 0, folder.log
 
@@ -313,28 +314,15 @@ SHOP = """\
 export MICROOS_SECRET="$(microos keygen)"
 ```
 ```python
-from dataclasses import dataclass
-from datetime import datetime
-
-from examples.shop import orders, payments, stock
-
-
-@dataclass
-class Sale:
-    customer: str
-    total_cents: int
-    placed: datetime
-```
-```python
-await node.db.serve("shop", "sqlite://")
-await node.db.table("orders", Sale, database="shop").create("o-1", Sale("ann", 5, datetime.now()))
+from shop.orders import service as orders
+from shop.stock import service as stock
 ```
 """
 """The services and data that the operator commands refer to."""
 
 ELSEWHERE = re.compile(
     r"top +#|--follow|event tail|curl -N"  # These run until interrupted.
-    r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |shop.py|^MICROOS"
+    r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |microos run |^MICROOS"
     r"|microos cluster|--bootstrap tokens|--join-token"
     r"|event \S+ mailer|microos forget"  # `test_remedies.py`
 )
@@ -355,11 +343,12 @@ def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
     (tmp_path / "operations.md").write_text(operation_page())
     guides = (DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md")))
     pages = ["operations.md", *(str(page) for page in guides)]
+    paths = f"{ROOT}:{ROOT / 'examples' / 'shop'}"
 
     result = subprocess.run(
         [sys.executable, "-m", "tests.proc.pages", *pages],
         cwd=tmp_path,
-        env={**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "PYTHONPATH": paths},
         capture_output=True,
         text=True,
         timeout=10 * TIMEOUT,

@@ -18,7 +18,7 @@ from tests.proc.processes import TIMEOUT, eventually, free_port
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-PORTS = ("7946", "7947", "7948")
+PORTS = ("7946", "7947")
 
 
 class Shell:
@@ -102,7 +102,7 @@ def test_readme_shell_commands_work(tmp_path: Path) -> None:
         [found] = [output for line, output in outputs.items() if command in line]
         return found
 
-    assert "3 nodes, 3 services" in output_of("what to do next")
+    assert "3 nodes, 4 services" in output_of("what to do next")
     assert output_of("microos members").count("alive") == 3
     assert "stock" in output_of("microos services")
     assert "o-1" in output_of("orders.place")

@@ -1,11 +1,10 @@
-"""Follows docs/tutorial.md: writes its files, runs its commands and checks their output."""
+"""Follows docs/tutorial.md: checks its excerpts, writes its files and runs its commands."""
 
 from __future__ import annotations
 
 import os
 import re
 import select
-import shlex
 import signal
 import subprocess
 import sys
@@ -15,17 +14,16 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from microos._cli.commands import cli
 from microos.testing._daemons import FAST_BOOTSTRAP
+from tests.examples.project import copy_shop
 from tests.proc.pages import BLOCK
 from tests.proc.processes import TIMEOUT, free_port
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
-PORTS = ("7946", "7947", "7948", "7980", "8000")
+PORTS = ("7946", "7947", "7948", "8000")
 COMMAND_TIMEOUT = 4 * TIMEOUT
 """The timeout for one command on a busy machine, in seconds."""
 
@@ -40,7 +38,7 @@ class Shell:
     """A shell that runs one command at a time. Its child processes log to the file `log`."""
 
     def __init__(self, folder: Path, environment: dict[str, str]) -> None:
-        self._folder, self._environment = folder, environment
+        self._folder = folder
         self._process = subprocess.Popen(
             ["bash"],
             cwd=folder,
@@ -49,6 +47,7 @@ class Shell:
             stdout=subprocess.PIPE,
             start_new_session=True,
         )
+        self._write("set -o pipefail")
         self._write('exec 3>&1 >log 2>&1; curl() { command curl -s --fail-with-body "$@"; }')
 
     def _write(self, line: str) -> None:
@@ -58,13 +57,10 @@ class Shell:
 
     def run(self, line: str) -> tuple[int, str]:
         """Run a command, and return its exit status and output."""
-        if line.startswith("microos "):  # Run it in-process, which is faster.
-            ended = CliRunner().invoke(cli, shlex.split(line)[1:], env=self._environment)
-            return ended.exit_code, ended.output
         assert self._process.stdout is not None
         output = self._folder / "output"
         output.write_text("")
-        target = "log" if "&" in line else output.name
+        target = output.with_name("log") if "&" in line else output
         self._write(f"{{ {line}\n}} >> {target}; echo $? >&3")
         is_done, _, _ = select.select([self._process.stdout], [], [], COMMAND_TIMEOUT)
         assert is_done, f"{line}: still running after {COMMAND_TIMEOUT:g} s"
@@ -87,32 +83,37 @@ class Shell:
         self._process.communicate(timeout=TIMEOUT)
 
 
+def assert_is_excerpt(code: str, file: Path) -> None:
+    """Check that the file contains the code in order. `...` stands for omitted lines."""
+    parts = (re.escape(part.strip()) for part in code.split("..."))
+    assert re.search(".*".join(parts), file.read_text(), re.DOTALL), f"not in {file}:\n{code}"
+
+
 def test_the_tutorial_works(tmp_path: Path) -> None:
-    text = TUTORIAL.read_text(encoding="utf-8")
-    for port in PORTS:
-        text = re.sub(rf"\b{port}\b", str(free_port()), text)
-    node = re.search(r"--bind (\S+)", text)
-    assert node is not None
+    text, ports = TUTORIAL.read_text(encoding="utf-8"), {port: free_port() for port in PORTS}
+    for port, ours in ports.items():
+        text = re.sub(rf"\b{port}\b", str(ours), text)
+    checkout, project = tmp_path / "microos", tmp_path / "shop"
+    copy_shop(checkout / "examples" / "shop", ports["8000"])
     environment = {
         **os.environ,
         **FAST_BOOTSTRAP,
-        "MICROOS_RAFT__DEAD_AFTER": "10",  # New nodes become voters after a third of this.
+        "MICROOS_RAFT__DEAD_AFTER": "30",  # New nodes become voters after a third of this.
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "MICROOS_NODE": node[1],
-        "MICROOS_SEEDS": node[1],  # Explicit seeds make a client wait on a busy machine.
-        "MICROOS_RPC__TIMEOUT": str(
-            COMMAND_TIMEOUT
-        ),  # Retrying a slow order would deduct stock again.
+        "MICROOS_RPC__TIMEOUT": str(COMMAND_TIMEOUT),  # Retrying a slow `fill` would add more.
         "MICROOS_TIMEOUT": str(TIMEOUT),
-        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing plugins takes longer than the test.
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # Importing plugins takes longer than the tests.
+        "PYTEST_PLUGINS": "microos.testing._pytest_plugin,pytest_asyncio.plugin",
     }
-    shell = Shell(tmp_path, environment)
+    shell = Shell(checkout, environment)
     try:
         for (language, code), (following, output) in pairwise([*BLOCK.findall(text), ("", "")]):
-            if language == "python":
-                name = re.match(r"# (\S+)\n", code)
-                assert name is not None
-                (tmp_path / name[1]).write_text(code)
+            if language in ("python", "toml"):
+                name, _, content = code.removeprefix("# ").partition("\n")
+                if (project / name).exists():
+                    assert_is_excerpt(content, project / name)
+                else:
+                    (project / name).write_text(content)
             lines = code.splitlines() if language == "sh" else []
             for line in lines:
                 result = RESULT.fullmatch(line)

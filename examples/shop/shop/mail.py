@@ -27,6 +27,7 @@ async def confirm(order: Order) -> None:
     """An event can arrive twice, but the IDs ensure that each mail is enqueued only once."""
     node = microos.current_node()
     delay = node.config.value("mail", MailConfig).current.review_delay
+    logger.info("confirming", order=order.id)
     now = node.tasks.with_options(id=f"confirm-{order.id}")
     await now.enqueue(send, order.customer, f"Thank you for order {order.id}")
     later = node.tasks.with_options(id=f"review-{order.id}", delay=delay)
