@@ -5,23 +5,29 @@
 | claim | measured | compared with |
 |---|---|---|
 | `task.noop` | no-op tasks per second, until their results are stored | Celery and taskiq |
-| `task.waiting.mb_per_node` | private memory (USS) of the largest daemon | 100 MB |
+| `task.noop.sequential` | the same, from a producer that awaits each `enqueue` | Celery |
+| `task.waiting.mb` | the RSS that 100,000 tasks add to the largest daemon | 100 MB |
+| `task.waiting.restarted.mb` | the same, after all daemons were killed and restarted | 100 MB |
 | `task.waiting.cpu_percent` | the idle CPU time that those tasks add per daemon | 0.2% of a core |
+| `task.waiting.stall_ms` | the slowest `enqueue`, which includes snapshots | the election timeout |
 
 microos runs as three `microos-node` daemons that commit every task to disk, and the peers use one
 Redis server without persistence. Each side has one producer and one worker, which acknowledges a
 task after running it. The producer enqueues a batch of 500 tasks and then waits for all of their
-results, so the latencies in the table are those of a batch. Celery's producer and its `solo` worker
-are sequential; the asyncio producers keep 64 operations in flight.
+results, so the latencies in the table are those of a batch. Celery's producer is sequential, and
+the asyncio producers keep 64 operations in flight. Celery runs both with its default pool, which
+has one process per core, and with the `solo` pool, which has less overhead. The CPU time per task
+includes all of a side's processes, and depends less on the machine's other load than the rate does.
 
-The other two claims are measured first, in a cluster of their own, with 100,000 tasks that are due
-in a week. Arguments are 100 bytes throughout.
+The waiting tasks are measured first, in a cluster of their own, and are due in a week. Arguments
+are 100 bytes throughout, in a pydantic model for microos and taskiq.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -29,9 +35,11 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
@@ -43,45 +51,53 @@ import uvloop
 from _chart import RESULTS
 from _harness import Claim, Comparison, Round, Side, free_ports, running, server, worker
 from client_vs_peers import HOST, client_settings, is_listening, serve_forever
-from import_and_idle import Measurement, cpu_time, private_memory
+from import_and_idle import Measurement, cpu_time
+from pydantic import BaseModel
 
 import microos.aio
 from tests.proc.processes import eventually
 from tests.servers.programs import extend_path
 
-ARGUMENT = "x" * 100
+
+class Mail(BaseModel):
+    text: str
+
+
+ARGUMENT = Mail(text="x" * 100)
 BATCH = 500
 IN_FLIGHT = 64
 WAITING = 100_000
 TIMEOUT = 120.0
-PEERS = ("celery", "taskiq")
+PEERS = ("celery-prefork", "celery-solo", "taskiq")
 RESULT = RESULTS / "tasks_vs_peers.txt"
 
 service = microos.Service("bench")
 
 
 @service.task(concurrency=IN_FLIGHT)
-async def noop(argument: str) -> None:
+async def noop(argument: Mail) -> None:
     pass
 
 
 async def map_concurrently(
-    function: Callable[[Any], Awaitable[Any]], items: Iterable[Any]
+    function: Callable[[Any], Awaitable[Any]], items: Iterable[Any], in_flight: int = IN_FLIGHT
 ) -> list[Any]:
     remaining = iter(items)
 
     async def drain() -> list[Any]:
         return [await function(item) for item in remaining]
 
-    parts = await asyncio.gather(*(drain() for _ in range(IN_FLIGHT)))
+    parts = await asyncio.gather(*(drain() for _ in range(in_flight)))
     return [result for part in parts for result in part]
 
 
 async def serve_batches(
-    enqueue: Callable[[str], Awaitable[Any]], wait: Callable[[Any], Awaitable[object]]
+    enqueue: Callable[[Mail], Awaitable[Any]],
+    wait: Callable[[Any], Awaitable[object]],
+    in_flight: int = IN_FLIGHT,
 ) -> None:
     async def run_batch(_: int) -> None:
-        await map_concurrently(wait, await map_concurrently(enqueue, [ARGUMENT] * BATCH))
+        await map_concurrently(wait, await map_concurrently(enqueue, [ARGUMENT] * BATCH, in_flight))
 
     await _harness.serve_rounds_with_asyncio(_harness.always(run_batch))
 
@@ -101,47 +117,62 @@ async def our_worker(seeds: str) -> None:
         await serve_forever()
 
 
-async def our_producer(seeds: str) -> None:
+async def our_producer(seeds: str, in_flight: int = IN_FLIGHT) -> None:
     async with connect(seeds) as node:
         await serve_batches(
             lambda argument: node.tasks.enqueue(noop, argument),
             lambda handle: handle.result(timeout=TIMEOUT),
+            in_flight,
         )
 
 
-async def enqueue_for_next_week(seeds: str, count: int) -> None:
+async def enqueue_for_next_week(seeds: str, count: int) -> tuple[float, str]:
+    """Return the number of seconds that the slowest call took, and its task's ID."""
     async with connect(seeds) as node:
-        await map_concurrently(
-            lambda _: node.tasks.enqueue(noop, ARGUMENT, delay=7 * 86400.0), range(count)
-        )
+
+        async def enqueue(_: int) -> tuple[float, str]:
+            started = time.perf_counter()
+            handle = await node.tasks.enqueue(noop, ARGUMENT, delay=7 * 86400.0, timeout=TIMEOUT)
+            return time.perf_counter() - started, handle.id
+
+        slowest: tuple[float, str] = max(await map_concurrently(enqueue, range(count), 256))
+        return slowest
+
+
+async def state_of(seeds: str, id: str) -> str:
+    async with connect(seeds) as node:
+        return (await node.tasks.get(id).status(timeout=TIMEOUT)).state
 
 
 # The peers. They are imported by name because type checking doesn't install them.
 
 
 def celery_task(url: str) -> Any:
+    def noop(argument: dict[str, str]) -> None:
+        pass
+
     app = import_module("celery").Celery(broker=url, backend=url)
     app.conf.update(task_acks_late=True, worker_prefetch_multiplier=IN_FLIGHT)
-    return app.task(name="noop")(lambda argument: None)
+    return app.task(name="noop")(noop)
 
 
-def celery_worker(url: str) -> None:
+def celery_worker(pool: str, url: str) -> None:
     print("ready", flush=True)
-    celery_task(url).app.worker_main(["worker", "--pool=solo", "--without-mingle"])
+    celery_task(url).app.worker_main(["--quiet", "worker", f"--pool={pool}", "--without-mingle"])
 
 
 def celery_producer(url: str) -> None:
     task = celery_task(url)
 
     def run_batch(_: int) -> None:
-        for result in [task.delay(ARGUMENT) for _ in range(BATCH)]:
+        for result in [task.delay(ARGUMENT.model_dump()) for _ in range(BATCH)]:
             result.get(TIMEOUT, interval=0.005)
 
     _harness.serve_rounds_with_threads(run_batch)
 
 
 async def taskiq_task(url: str, *, is_worker: bool) -> Any:
-    async def noop(argument: str) -> None:
+    async def noop(argument: Mail) -> None:
         pass
 
     redis = import_module("taskiq_redis")
@@ -168,8 +199,11 @@ async def taskiq_producer(url: str) -> None:
 PROGRAMS: dict[str, Callable[[str], Any]] = {
     "ours": our_producer,
     "ours-worker": our_worker,
-    "celery": celery_producer,
-    "celery-worker": celery_worker,
+    "ours-sequential": partial(our_producer, in_flight=1),
+    "celery-prefork": celery_producer,
+    "celery-prefork-worker": partial(celery_worker, "prefork"),
+    "celery-solo": celery_producer,
+    "celery-solo-worker": partial(celery_worker, "solo"),
     "taskiq": taskiq_producer,
     "taskiq-worker": taskiq_worker,
 }
@@ -181,68 +215,115 @@ PROGRAMS: dict[str, Callable[[str], Any]] = {
 class Producer:
     """A side whose load generator counts batches rather than tasks."""
 
-    def __init__(self, batches: Side) -> None:
+    def __init__(self, batches: Side, pids: list[int]) -> None:
         self.name = batches.name
         self._batches = batches
+        self._pids = pids
+        self.cpu_per_task: list[float] = []
+        """Seconds of CPU time per task, for each round."""
 
     def round(self, in_flight: int, seconds: float) -> Round:
+        started, before = time.perf_counter(), sum(map(cpu_time_with_children, self._pids))
         done = self._batches.round(in_flight, seconds)
-        return msgspec.structs.replace(done, per_second=done.per_second * BATCH)
+        rate, used = done.per_second * BATCH, sum(map(cpu_time_with_children, self._pids)) - before
+        self.cpu_per_task.append(used / (rate * (time.perf_counter() - started)))
+        return msgspec.structs.replace(done, per_second=rate)
 
 
-def start_daemons(stack: ExitStack, folder: Path) -> tuple[str, list[int]]:
+def children(pid: int) -> list[int]:
+    """Return the processes that a process's main thread has started."""
+    return [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="utf-8").split())]
+
+
+def cpu_time_with_children(pid: int) -> float:
+    return sum(map(cpu_time, (pid, *children(pid))))
+
+
+def largest_memory(pids: list[int], field: str = "VmRSS") -> float:
+    """Return the highest value of a field of proc_pid_status(5), in MB."""
+    texts = (Path(f"/proc/{pid}/status").read_text(encoding="utf-8") for pid in pids)
+    return max(int(text.partition(f"{field}:")[2].split()[0]) for text in texts) * 1024 / 1e6
+
+
+def start_daemons(
+    stack: ExitStack, folder: Path, ports: list[int], run: str = "first"
+) -> tuple[str, list[int]]:
     """Start three daemons, and return their seed list and their process IDs."""
-    ports = [str(port) for port in free_ports(3)]
-    seeds = ",".join(f"{HOST}:{port}" for port in ports)
-    daemon = [str(Path(sys.executable).with_name("microos-node")), "--preset", "lan"]
-    daemon += ["--join", seeds, "--data-dir", "data", "--bind"]
-    pids = [
-        stack.enter_context(running([*daemon, f"{HOST}:{port}"], folder / port)).pid
-        for port in ports
-    ]
-    eventually(lambda: all(map(is_listening, ports)), f"the daemons in {folder} listen")
+    seeds, pids = ",".join(f"{HOST}:{port}" for port in ports), []
+    for port in ports:
+        daemon = [str(Path(sys.executable).with_name("microos-node")), "--preset", "lan"]
+        daemon += ["--join", seeds, "--data-dir", f"../data-{port}", "--bind", f"{HOST}:{port}"]
+        pids.append(stack.enter_context(running(daemon, folder / f"{run}-{port}")).pid)
+    eventually(lambda: all(is_listening(str(port)) for port in ports), f"{folder} listens")
     return seeds, pids
 
 
 def idle_cpu_percent(pids: list[int], seconds: float) -> float:
-    time.sleep(seconds)  # Let elections and snapshots finish.
+    time.sleep(3.0)  # Let the ring form, and snapshots finish.
     before = sum(map(cpu_time, pids))
     time.sleep(seconds)
     return 100 * (sum(map(cpu_time, pids)) - before) / seconds / len(pids)
 
 
 def measure_waiting(folder: Path, seconds: float) -> list[Measurement]:
+    ports = free_ports(3)
+
+    def count_elections() -> int:
+        return sum(log.read_bytes().count(b"raft.became_leader") for log in folder.glob("*/log"))
+
+    def measure_memory(claim: str) -> Measurement:
+        memory, peak = largest_memory(pids), largest_memory(pids, "VmHWM")
+        detail = f"{memory:.0f} MB in total, {empty:.0f} without tasks, {peak:.0f} at the peak"
+        return Measurement(claim, memory - empty, 100.0, "MB", detail)
+
     with ExitStack() as stack:
-        seeds, pids = start_daemons(stack, folder)
-        uvloop.run(enqueue_for_next_week(seeds, 0))  # This waits until the cluster has formed.
-        cpu_before, memory_before = idle_cpu_percent(pids, seconds), max(map(private_memory, pids))
-        uvloop.run(enqueue_for_next_week(seeds, WAITING))
-        cpu, memory = idle_cpu_percent(pids, seconds), max(map(private_memory, pids))
+        seeds, pids = start_daemons(stack, folder, ports)
+        uvloop.run(enqueue_for_next_week(seeds, 1))  # This waits until the cluster has formed.
+        cpu_before, empty = idle_cpu_percent(pids, seconds), largest_memory(pids)
+        elections = count_elections()
+        stall, id = uvloop.run(enqueue_for_next_week(seeds, WAITING))
+        cpu, loaded = idle_cpu_percent(pids, seconds), measure_memory("task.waiting.mb")
+        snapshot = max(file.stat().st_size for file in folder.glob("**/*.snap")) / 1e6
+        stall_detail = f"snapshots of {snapshot:.0f} MB, {count_elections() - elections} elections"
+    with ExitStack() as stack:
+        seeds, pids = start_daemons(stack, folder, ports, "second")
+        assert uvloop.run(state_of(seeds, id)) == "scheduled"
+        time.sleep(3.0)  # Let the slowest daemon load its state.
+        restarted = measure_memory("task.waiting.restarted.mb")
     cpu_detail = f"{cpu:.2f}% with {WAITING:,} tasks, {cpu_before:.2f}% without"
+    timeout = client_settings(seeds).raft.election_timeout_max
     return [
-        Measurement(
-            "task.waiting.mb_per_node", memory, 100.0, "MB", f"{memory_before:.0f} without"
-        ),
+        loaded,
+        restarted,
         Measurement("task.waiting.cpu_percent", max(0.0, cpu - cpu_before), 0.2, "%", cpu_detail),
+        Measurement("task.waiting.stall_ms", 1000 * stall, 1000 * timeout, "ms", stall_detail),
     ]
 
 
-def measure_rates(folder: Path, rounds: int, seconds: float) -> list[Comparison]:
+def measure_rates(folder: Path, rounds: int, seconds: float) -> tuple[list[Comparison], str]:
+    """Return the comparisons, and a line with each side's CPU time per task."""
     with ExitStack() as stack:
         port = str(free_ports(1)[0])
-        redis = ["redis-server", "--bind", HOST, "--port", port, "--save", ""]
-        stack.enter_context(running(redis, folder / "redis"))
+        command = ["redis-server", "--bind", HOST, "--port", port, "--save", ""]
+        redis = stack.enter_context(running(command, folder / "redis")).pid
         eventually(lambda: is_listening(port), f"Redis in {folder} listens")
-        addresses = {peer: f"redis://{HOST}:{port}/{number}" for number, peer in enumerate(PEERS)}
-        addresses["ours"], _ = start_daemons(stack, folder)
-        sides = {}
-        for name, address in addresses.items():
-            server(stack, folder, __file__, f"{name}-worker", address)
-            sides[name] = Producer(worker(stack, folder, __file__, name, address))
+        seeds, daemons = start_daemons(stack, folder, free_ports(3))
+        sides, workers = {}, []
+        for number, name in enumerate((*PEERS, "ours", "ours-sequential")):
+            address = f"redis://{HOST}:{port}/{number}" if name in PEERS else seeds
+            if f"{name}-worker" in PROGRAMS:
+                server(stack, folder, __file__, f"{name}-worker", address)
+                workers = children(os.getpid())[-1:]
+            batches = worker(stack, folder, __file__, name, address)
+            servers = [redis] if name in PEERS else daemons
+            sides[name] = Producer(batches, [*servers, *workers, children(os.getpid())[-1]])
         claims = [Claim("task.noop", "ours", peer, 1) for peer in PEERS]
-        return _harness.measure(
+        claims.append(Claim("task.noop.sequential", "ours-sequential", "celery-prefork", 1))
+        found = _harness.measure(
             claims, sides, rounds, seconds, lambda line: print(line, file=sys.stderr, flush=True)
         )
+    costs = (f"{name} {1e3 * median(side.cpu_per_task[1:]):.2f}" for name, side in sides.items())
+    return found, f"CPU time per task, in ms: {', '.join(costs)}"
 
 
 def main() -> int:
@@ -262,19 +343,19 @@ def main() -> int:
     extend_path()
     try:
         redis = subprocess.check_output(["redis-server", "--version"], text=True).split()[2]
-        peers = [f"{name} {version(name)}" for name in (*PEERS, "taskiq-redis")]
+        peers = [f"{name} {version(name)}" for name in ("celery", "taskiq", "taskiq-redis")]
     except (FileNotFoundError, PackageNotFoundError) as error:
         print(f"a peer is not installed ({error}); run `make bench`", file=sys.stderr)
         return 1
     about = _harness.machine(f"redis-server {redis.removeprefix('v=')}", *peers)
-    rounds, seconds = (2, 1.0) if options.quick else (5, 5.0)
+    rounds, seconds = (2, 1.0) if options.quick else (5, 2.0)
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))  # A failed run leaves its logs here.
     waiting = measure_waiting(folder, 5 * seconds)
-    rates = measure_rates(folder, rounds, seconds)
+    rates, costs = measure_rates(folder, rounds, seconds)
     shutil.rmtree(folder)
     text = (
         f"{about}\nmedians of {rounds} rounds of {seconds:g} s\n\n{_harness.table(rates)}\n\n"
-        f"{import_and_idle.table(waiting)}\n"
+        f"{costs}\n\n{import_and_idle.table(waiting)}\n"
     )
     lines = [*map(_harness.as_json, rates), *map(import_and_idle.as_json, waiting)]
     print("\n".join(lines) if options.json else f"\n{text}")

@@ -8,6 +8,7 @@
     stalled connections         TCP_INFO                     none; TCP's own timeout applies
     user of a Unix socket       SO_PEERCRED                  none; file permissions apply
     private keys for OpenSSL    memfd_create                 a temporary file
+    returning freed memory      malloc_trim                  none; the allocator does it
 
 Wherever possible, a function probes for the interface rather than for the operating system. That
 also covers sandboxes that lack part of Linux, and lets the tests run the fallbacks on Linux.
@@ -366,6 +367,17 @@ def _list_processes(*selection: str) -> Iterator[ProcessInfo]:
                 # A runnable process may have been waiting for a CPU ever since it started.
                 runnable_seconds=inf if state.startswith("R") else used,
             )
+
+
+def release_free_memory() -> None:
+    """Return the heap's free pages to the operating system, after a large temporary allocation.
+
+    glibc otherwise keeps every page that lies below a live object.
+    """
+    with suppress(ImportError, AttributeError, OSError):
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _run_tool(*command: str) -> str:

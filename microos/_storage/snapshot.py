@@ -67,6 +67,9 @@ CHUNK_MAX = 4 * limits.MIB
 WRITE_BYTES = 1 * limits.MIB
 """Bytes per write, kept small so that writing a snapshot doesn't hold up WAL writes."""
 
+LARGE_SNAPSHOT_CHUNKS = 64
+"""The number of chunks above which a snapshot's buffers are worth returning to the system."""
+
 _HEAD = struct.Struct("<8sHHIQI")
 _CHUNK = struct.Struct("<IIQ")
 _TRAILER = struct.Struct("<QQ8sI")

@@ -279,7 +279,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             )
         match operation:
             case CancelTask(id, _, time):
-                if task.state == "running" or (task.state in FINISHED and not task.is_held):
+                if not task.is_cancellable:
                     return "done" if task.state == "cancelled" else "ignored"
                 self._finish(id, replace(task, state="cancelled", is_held=False), time)
             case RetryTask(id) if task.state == "failed":

@@ -96,6 +96,10 @@ class TaskRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_held: bool = False
     """Whether the function rejected the arguments. Such a task never ran, so it doesn't expire."""
 
+    @property
+    def is_cancellable(self) -> bool:
+        return self.is_held if self.state in FINISHED else self.state != "running"
+
     def status(self, id: str) -> TaskStatus:
         return TaskStatus(
             id,

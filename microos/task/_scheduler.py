@@ -43,6 +43,13 @@ RETRY_BACKOFF = Backoff(0.1, 5.0)
 REJECTED_DELAY = 5.0
 """Seconds before the scheduler republishes events that were rejected, for example by a quota."""
 
+LINGER, LINGER_BELOW = 0.025, 64
+"""If fewer tasks than this became due during a step, the next waits this many seconds for more.
+
+A batch takes four commits whatever its size, so a steady stream of single tasks would otherwise
+cost five commits per task. A task that finds the scheduler idle is never held back.
+"""
+
 TIMER_MAX = 60.0
 """The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
 
@@ -120,7 +127,9 @@ class TaskScheduler:
             try:
                 with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
                     await self._step()
-                failures = 0
+                failures, due = 0, self._machine.due(self._clock.wall())
+                if 0 < len([*islice(due, LINGER_BELOW)]) < LINGER_BELOW:
+                    await self._clock.sleep_until(self._clock.now() + LINGER)
             except MicroosError as error:
                 if failures and self._kernel.log.leads():
                     self._warn("stalled", TasksStalled(str(error)))

@@ -60,7 +60,14 @@ from microos.auth._messages import (
     UpdateAccount,
 )
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
-from microos.event._group_machine import CommitOffsets, DeleteGroup, GroupMachine, JoinGroup
+from microos.event._group_machine import (
+    AuditTaskAction,
+    CommitOffsets,
+    DeleteGroup,
+    EventOperator,
+    GroupMachine,
+    JoinGroup,
+)
 from microos.event._machine import EventMachine, PublishEvents
 from microos.event._record import EventRecord
 from microos.http._endpoint import HttpCaller
@@ -530,8 +537,13 @@ WORKER_REQUESTS: list[Probe] = [
     lambda node: submit(
         node, GroupMachine, JoinGroup(f"{TASK_TOPIC}2", 1, 0, node.name, ("a",), 0, "web", node.id)
     ),
+    lambda node: submit(
+        node,
+        GroupMachine,
+        AuditTaskAction(TASK_TOPIC, "cancel task", "t", EventOperator(0.0, "root", node.name)),
+    ),
 ]
-"""Attempts to pose as another service's worker or as the scheduler, which no rule can allow."""
+"""Attempts to pose as a worker, the scheduler or another operator, which no rule can allow."""
 
 
 def services(number: int) -> list[Service]:

@@ -13,6 +13,7 @@ import trio
 
 import microos
 from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
+from microos._admin.registry import AdminCaller, operations
 from microos._base import limits
 from microos.errors import UnauthorizedError, UncertainError
 from microos.settings import ShutdownSettings
@@ -173,7 +174,7 @@ def test_a_task_whose_signature_changed_is_kept_until_it_is_retried() -> None:
                 await handle.result()
         await cluster.sleep(10.0)
         letters = {each.key: each for each in await node.event.dead_letters(GROUP)}
-        assert letters["t1"].value == [1]
+        assert letters["t1"].value["p"] == [1]
 
         await cluster.stop(1)
         deployed[0] = mailer(runs)
@@ -256,6 +257,34 @@ def test_a_full_quota_evicts_anonymous_results_and_then_rejects_tasks() -> None:
     run_cluster(scenario, 1, settings=settings, services=lambda _: [mailer([])])
 
 
+def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in (1, 2):
+            cluster.start(number, client=True)
+        await cluster.ready()
+        member, worker, producer = cluster.nodes
+        with producer._kernel.telemetry.recorder.span("internal", "checkout") as span:
+            handle = await producer.tasks.enqueue(send, 1, delay=45.0)
+        machines = [node.tasks._store.machine for node in cluster.nodes]
+        assert [len(machine) for machine in machines] == [1, 0, 0]
+
+        due, changed = (await handle.status()).due, member.tasks._store.changed
+        await cluster.sleep(43.0)
+        assert not changed.is_set()
+        assert await handle.result() == 2
+        # Polling would delay the task or its result by up to one interval.
+        assert 0 <= member._kernel.runtime.clock.wall() - due < 0.1
+        assert [len(machine) for machine in machines] == [1, 0, 0]
+
+        spans = (await member.trace.read(span._trace.id.hex())).spans
+        enqueued, run = (each for each in spans if each.fields.get("task") == handle.id)
+        assert (enqueued.name, enqueued.node) == ("mailer.send", producer.name)
+        assert (run.name, run.node, run.parent) == ("mailer.send", worker.name, enqueued.id)
+
+    run_cluster(scenario, 3, first=1, seeds=1, services=on_machine(1, [mailer([])]))
+
+
 def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
     backups: list[bytes] = []
 
@@ -286,9 +315,10 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
 
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
-        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
+        secret = await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
         policy = cluster[0].auth.policy
         await policy.allow("task.*/mailer.*", scope="", source="web")
+        await policy.allow("task.*/mailer.*", scope="microos:admin")
         await policy.allow("event.*/unrelated")
         await policy.set_mode("enforce")
         await join_client(cluster, 1, "web")
@@ -303,6 +333,14 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
 
         assert await handle.result(timeout=30.0) == 2
         assert runs == [1, 1]
+
+        await cluster[1].tasks.enqueue(send, 3, id="later", delay=3600.0)
+        kernel = cluster[1]._kernel
+        token = (await cluster[0].auth.issue("root", secret)).access_token
+        caller = AdminCaller(cluster[1], kernel.runtime.clock, kernel.access, 5.0, token)
+        await operations()["task.cancel"].invoke(caller, {"id": "later"})
+        (record,) = cluster[0].auth.audit(limit=1)
+        assert (record.actor, record.action, record.node) == ("root", "cancel task", kernel.name)
 
     def services(number: int) -> Sequence[Service]:
         return [[], [Service("web")]][number] if number < 2 else [mailer(runs, 10.0, attempts=1)]

@@ -906,6 +906,26 @@ CANARIES = (
         violates=("safety raft.catch_up",),
         seeds=(0,),
     ),
+    Canary(
+        name="runs-a-cancelled-task",
+        breaks="A task whose event has been published runs although it was cancelled.",
+        module="microos.task._machine",
+        text='            task.state in ("scheduled", "queued")\n',
+        replacement='            task.state in ("scheduled", "queued", "cancelled")\n',
+        scenario="tasks",
+        violates=("safety task.cancelled",),
+        seeds=first(0, 10),
+    ),
+    Canary(
+        name="publishes-tasks-early",
+        breaks="One due task takes those of the next second with it.",
+        module="microos.task._machine",
+        text="            if _time_of(entry) > now:\n",
+        replacement="            if _time_of(entry) > now + 1:\n",
+        scenario="tasks",
+        violates=("safety task.early",),
+        seeds=first(0, 10),
+    ),
 )
 
 BY_NAME = {canary.name: canary for canary in CANARIES}

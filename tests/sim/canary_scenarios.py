@@ -65,7 +65,7 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
     config.interventions_ns = 0  # Skips and forced releases could hide a planted bug.
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
-    config.data_paths = []
+    config.data_paths, config.tasks_ns = [], 0
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 
@@ -881,6 +881,19 @@ def features(number: int) -> Outcome:
         Fault(4 * SECOND, "isolate", {"node": 1, "for_ns": 3 * SECOND}),
         Fault(7 * SECOND, "isolate", {"node": 2, "for_ns": 3 * SECOND}),
         Fault(11 * SECOND, "crash", {"node": 0, "for_ns": SECOND // 2}),
+    ]
+    return _nodes(config, plan)
+
+
+def tasks(number: int) -> Outcome:
+    """Run tasks, cron and delayed events through a failover, a partition and a blackout."""
+    config, _ = draw(number, 3, 22, "node")
+    config = _without_random_faults(config, timeout=0.5)
+    config.store, config.tasks_ns, config.ttl = None, SECOND // 4, 2.0
+    plan = [
+        Fault(3 * SECOND, "crash", {"node": LEADER, "for_ns": SECOND}),
+        Fault(6 * SECOND, "isolate", {"node": LEADER, "for_ns": 3 * SECOND}),
+        *(Fault(10 * SECOND, "crash", {"node": node, "for_ns": SECOND}) for node in range(3)),
     ]
     return _nodes(config, plan)
 

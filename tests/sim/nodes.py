@@ -33,6 +33,7 @@ from microos.testing._sim.simulation import FAULT, SECOND
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.near_cache import STALENESS
 from tests.sim.checkers.nodes import NodesChecker, core_of, raft_of
+from tests.sim.checkers.tasks import FINISH_WITHIN
 from tests.sim.disk_faults import crash_disk
 from tests.sim.faulty_member import FaultyMember
 from tests.sim.layer import RESTART_AFTER, Layer
@@ -47,6 +48,7 @@ from tests.sim.workloads.node_intervention import intervene
 from tests.sim.workloads.node_link import LinkChecker, LinkUsers
 from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.sim.workloads.node_store import StoreWorkload, service_of
+from tests.sim.workloads.node_task import TaskUsers
 from tests.sim.workloads.store_history import place_of
 
 SEEDS = 3
@@ -100,6 +102,7 @@ class NodesSimulation(Layer):
             lambda: list(self._holdings.values()),
             config.gossip,
             FeatureChecker(self.sim, self.stop_ns),
+            self._latest_time,
         )
         self.machines = [Member(self, number) for number in range(config.nodes)]
         self._checker.kv = self.kv
@@ -138,7 +141,23 @@ class NodesSimulation(Layer):
             self.sim.call_at(CHECK_EVERY, self._check)
             await end.wait()
             self._final()
+            if self.config.tasks_ns:
+                await self._finish_tasks()
             nursery.cancel_scope.cancel()
+
+    async def _finish_tasks(self) -> None:
+        """Extend the run until everything that is due on every clock has finished."""
+        now = min(machine.machine_clock.wall() for machine in self.machines)
+        deadline = self.sim.now + FINISH_WITHIN
+        while (pending := self._checker.tasks.pending(now)) and self.sim.now < deadline:
+            self.sim.after(CHECK_EVERY, (elapsed := trio.Event()).set)
+            await elapsed.wait()
+        self._checker.tasks.final(pending)
+
+    def _latest_time(self) -> float:
+        """Return an upper bound for the Unix times that any clock has shown."""
+        steps_back = sum(min(0, fault.number("jump_ns")) for fault in self.faults)
+        return max(machine.machine_clock.wall() for machine in self.machines) - steps_back / SECOND
 
     def _settle(self) -> None:
         self._settled = self._checker.last_index
@@ -290,6 +309,9 @@ class NodesSimulation(Layer):
         if self.config.has_features:
             features = FeatureUsers(self, process, self._checker.features)
             features.declare(shop)
+        tasks = TaskUsers(self, process, self._checker.tasks) if self.config.tasks_ns else None
+        if tasks is not None:
+            tasks.declare(shop)
 
         def is_over() -> bool:
             return self.sim.now >= self.network.horizon or machine.end_requested.is_set()
@@ -307,6 +329,8 @@ class NodesSimulation(Layer):
                     nursery.start_soon(features.run, node)
                     chance = process.random("durable")
                     nursery.start_soon(self._durable.run, node, chance, self.stop_ns)
+                if tasks is not None:
+                    nursery.start_soon(tasks.run, node)
                 if self.config.interventions_ns:
                     nursery.start_soon(intervene, self, node, process)
                 if self.config.logins_ns:

@@ -177,6 +177,9 @@ class Config(msgspec.Struct, kw_only=True):
     interventions_ns: int = 0
     """Mean time between a node's retries and skips, and its forced releases, or 0 for none."""
 
+    tasks_ns: int = 0
+    """Mean think time of the workload of tasks, cron and delayed events, or 0 to disable it."""
+
     data_paths: list[int] = []
     """The nodes whose calls and store operations use a data path, as they do under asyncio."""
     front_ends: list[FrontEnd] = []
@@ -253,6 +256,8 @@ def draw(
         config.logins_ns = chance.choice((0, _log_uniform(chance, 50 * MILLISECOND, SECOND)))
         chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/interventions")
         config.interventions_ns = chance.choice((0, _log_uniform(chance, SECOND // 5, 2 * SECOND)))
+        chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/tasks")
+        config.tasks_ns = chance.choice((0, _log_uniform(chance, SECOND // 4, 2 * SECOND)))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/regions")
     cuts = _regions(chance, config) if nodes > 2 and chance.random() < regional else []
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/applications")
@@ -356,6 +361,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
         think_ns=pause,
         logins_ns=0,
         interventions_ns=0,
+        tasks_ns=0,
         has_features=False,
         # Chunks close during the run and outlast it, so new nodes get snapshots that name them.
         events=config.events

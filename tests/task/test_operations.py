@@ -61,6 +61,10 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         await run("cancel", id="later")
         await run("retry", id="failed")
 
+        assert [(r.action, r.target, r.details) for r in node.auth.audit(limit=3)] == [
+            ("retry task", "microos.task.mailer.send", "task failed"),
+            ("cancel task", "microos.task.mailer.send", "task later"),
+        ]
         assert str(await failed.result()) == (await run("show", id="failed"))["result_json"]
         (counts,) = await run("counts")
         assert (counts["succeeded"], counts["cancelled"], counts["failed"]) == (1, 1, 0)

@@ -277,8 +277,9 @@ async def denials(node: Node, *, timeout: float) -> ClusterDenials:
 async def audit(node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100) -> list[AuditRecord]:
     """Show the audit log, newest first.
 
-    The log records logins, rejected tokens, backups, forced lock releases, and changes to accounts,
-    the policy and the config. ACTOR is the account or service that performed the action.
+    The log records logins, rejected tokens, backups, forced lock releases, operators' actions on
+    events and tasks, and changes to accounts, the policy and the config. ACTOR is the account or
+    service that performed the action.
 
     Args:
         since: Show only records since this time, such as 10m (ago) or 2026-12-31T18:00.

@@ -91,6 +91,7 @@ class TaskDetails(Struct):
     due: float
     finished: float
     error: str
+    cancellable: bool
     trace: str
     """The ID of the task's trace. Like the arguments, it is dropped once the task succeeds."""
     arguments_json: str
@@ -140,10 +141,26 @@ async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
     return project(
         TaskDetails,
         reading.tasks[0],
+        cancellable=task.is_cancellable,
         trace=task.span[:16].hex(),
         arguments_json=_as_json(task.payload, _by_name),
         result_json=_as_json(task.result),
     )
+
+
+async def _audit(
+    node: Node, action: Literal["cancel task", "retry task"], id: str, timeout: float
+) -> None:
+    """Record an action that is about to take effect, so that a crash can't leave it unrecorded."""
+    from microos.event._group_machine import AuditTaskAction, GroupMachine
+    from microos.event._topic import TASK_PREFIX
+
+    task = (await node._task_inspector.read_task(id, timeout)).record
+    if task and (task.is_cancellable if action == "cancel task" else task.state == "failed"):
+        node._kernel.access.require("task.write", task.name)
+        by = node.event._failures._operator()
+        command = AuditTaskAction(TASK_PREFIX + task.name, action, id, by)
+        await node._kernel.log.execute(GroupMachine, command, timeout=timeout)
 
 
 @operation(
@@ -156,11 +173,12 @@ async def show(node: Node, id: TaskId, *, timeout: float) -> TaskDetails | None:
 async def cancel(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
     """Cancel a task that is waiting to run.
 
-    The command fails if the task is running or has finished.
+    The command fails if the task is running or has finished. It is recorded in the audit log.
 
     Example:
         microos task cancel remind-o-1 --yes
     """
+    await _audit(node, "cancel task", id, timeout)
     if not await node.tasks.get(id).cancel(timeout=timeout):
         raise ConflictError(f"cannot cancel task {id!r}, because it is running or has finished")
     return Acknowledged()
@@ -172,11 +190,13 @@ async def cancel(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
 async def retry(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
     """Enqueue a failed task again.
 
-    The task keeps its ID and arguments, and gets a full set of attempts.
+    The task keeps its ID and arguments, and gets a full set of attempts. The command is recorded in
+    the audit log.
 
     Example:
         microos task retry remind-o-1
     """
+    await _audit(node, "retry task", id, timeout)
     if not await node.tasks.get(id).retry(timeout=timeout):
         raise ConflictError(f"cannot retry task {id!r}, because it is not in the state 'failed'")
     return Acknowledged()

@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from microos._base.codec import Decoder, encode
+from microos._base.platform import release_free_memory
 from microos._base.types import Index, NodeId, Term
 from microos._cluster.diagnostics import LogQuarantined
 from microos._cluster.runtime import Runtime
@@ -245,11 +246,15 @@ async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMac
     Call this before the node joins the Raft group, because a long replay would delay heartbeats.
     Events emitted during the replay are discarded, since they predate the restart.
     """
+    from microos._storage.snapshot import LARGE_SNAPSHOT_CHUNKS
+
     state = CompositeMachine(log.epoch, machines)
-    if log.snapshot:
+    if chunk_count := len(log.snapshot):
         state.restore(log.snapshot)
         # Free the snapshot, which may be large, because `log` outlives this call.
         log.snapshot = ()
+        if chunk_count > LARGE_SNAPSHOT_CHUNKS:
+            release_free_memory()
     committed = min(log.hard_state.commit, log.log.last_index)
     for entry in log.log.slice(Index(state.applied + 1), committed):
         state.apply(entry)

@@ -13,11 +13,12 @@ from typing import Literal
 import msgspec
 import trio
 
+from microos._base.platform import release_free_memory
 from microos._base.types import Index
 from microos._cluster.consensus.disk_retry import RETRY_DELAY
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
-from microos._storage.snapshot import drop_older, write_snapshot
+from microos._storage.snapshot import LARGE_SNAPSHOT_CHUNKS, drop_older, write_snapshot
 from microos._storage.wal import WriteAheadLog
 from microos.errors import LimitError, StorageError, UnavailableError
 from microos.raft.composite import CompositeMachine
@@ -195,7 +196,8 @@ class RaftStorage:
         """Write a received snapshot to its file, which must exist before the log refers to it."""
         if mark in self._restoring:  # A previous attempt may already have written the file.
             await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
-            del self._restoring[mark]
+            if len(self._restoring.pop(mark)) > LARGE_SNAPSHOT_CHUNKS:
+                release_free_memory()
         self._mark = mark
 
     def snapshot_if_due(self) -> None:
@@ -235,6 +237,9 @@ class RaftStorage:
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
+        if len(state) > LARGE_SNAPSHOT_CHUNKS:
+            del state
+            release_free_memory()
         await self._wal.compact(mark)
         await drop_older(self._runtime.disk, mark)
         self.bytes_since_mark = max(0, self.bytes_since_mark - size)

@@ -59,6 +59,18 @@ async def mail(order: Any) -> None:
     """Do nothing; the handler exists so that its group appears in the console."""
 
 
+@orders.task(attempts=1)
+async def send_receipt(order: int, note: str) -> int:
+    if order == 1:
+        raise OSError(f"the mail server does not respond {note}")
+    return order
+
+
+@orders.cron("0 3 * * *", timezone="Europe/Berlin")
+async def close_books() -> None:
+    """Do nothing; the task exists so that its schedule appears in the console."""
+
+
 async def fill(node: microos.Node, directory: Path) -> None:
     """Store something in each package."""
     config, carts, sessions = node.config, node.kv.bucket("carts"), node.kv.bucket("sessions")
@@ -71,6 +83,11 @@ async def fill(node: microos.Node, directory: Path) -> None:
         lambda: config.set("payments", {"provider": "bank-a"}),
         lambda: carts.put_many({**values, HOSTILE.replace("\0", ""): HOSTILE}),
         lambda: sessions.put("ann", {"seen": 1}, ttl=3600.0),
+        *(
+            partial(node.tasks.enqueue, send_receipt, n, HOSTILE, id=f"receipt/{n}", delay=delay)
+            for n, delay in enumerate((0, 0, 3 * 86400))
+        ),
+        lambda: node.tasks.enqueue(microos.remote("invoices.print", returns=None), id="invoice"),
         *(
             partial(customers.put, name, {"name": name, "note": HOSTILE})
             for name in ("ann", "bob", "eve")

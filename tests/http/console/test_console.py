@@ -44,7 +44,7 @@ VIEWS = (
     *("tasks", "metrics", "config", "locks", "store", "databases", "access"),
 )
 
-HOSTILE_VIEWS = ("logs", "events", "config", "store", "databases")
+HOSTILE_VIEWS = ("logs", "events", "tasks", "config", "store", "databases")
 """The views that display `shop.HOSTILE`."""
 
 LOOKS: Any = (("light", 1440), ("dark", 390), ("dark", 1440), ("light", 390))
@@ -515,27 +515,39 @@ def test_locks_show_the_state_of_their_holders(console: Console) -> None:
         expect(page.locator("main .note.warn")).to_contain_text(["departed has left"])
 
 
-def test_tasks_can_be_filtered_and_opened(console: Console) -> None:
-    task = {"id": "o/1", "name": "mailer.send", "state": "failed", "attempts": 3, "due": NOW}
-    counts = {"name": "mailer.send", "has_workers": False, "queued": 2, "retrying": 0, "failed": 1}
-    schedule = {"name": "mailer.digest", "expression": "0 3 * * *", "timezone": "UTC"}
-    schedule_state = {"state": "active", "next_tick": NOW, "missed": 0, "overlapped": 0}
-    with opened(console.browser, f"{console.url}#token={console.node.http_token}") as page:
-        serve(page, "task-counts", [counts])
-        serve(page, "schedules", [schedule | schedule_state])
-        serve(page, r"tasks\?.*state=failed", [task])
-        serve(page, "tasks/o%2F1", task | {"arguments_json": '["ann"]', "error": "KeyError"})
-
+def test_tasks_can_be_filtered_retried_and_cancelled(console: Console) -> None:
+    secret = console.node.auth.accounts.create("tess", scopes=["microos:admin"])
+    token = console.node.auth.issue("tess", secret, ttl=3600).access_token
+    with opened(console.browser, f"{console.url}#token={token}") as page:
+        dialog = page.get_by_role("dialog")
         show(page, "tasks")
+        expect(page.get_by_role("row", name="orders.close_books")).to_contain_text("0 3 * * *")
+        expect(page.locator("main .note.warn")).to_contain_text("invoices.print has no workers")
+        expect(page.get_by_role("row", name="receipt/1")).to_contain_text("failed")
 
-        expect(page.get_by_role("row", name="mailer.digest")).to_contain_text("0 3 * * * (UTC)")
-        expect(page.locator("main .note.warn")).to_contain_text("mailer.send has no workers")
-        page.get_by_role("link", name="1", exact=True).click()
-        page.get_by_role("link", name="o/1").click()
-        expect(page.get_by_role("dialog").locator("dd")).to_contain_text(['["ann"]', "KeyError"])
-        page.get_by_role("button", name="Close").click()
-        expect(page.get_by_role("dialog")).to_have_count(0)
-        expect(page.get_by_role("link", name="o/1")).to_be_visible()
+        page.get_by_role("link", name="receipt/2").click()
+        expect(dialog).to_contain_text('{"order":2,')
+        dialog.get_by_role("button", name="Cancel task").click()
+        expect(dialog).to_contain_text("cancelled")
+        dialog.get_by_role("button", name="Close").click()
+
+        page.locator("main a[href$='state=failed']").click()
+        expect(page.get_by_role("link", name="receipt/")).to_have_text(["receipt/1"])
+        page.get_by_role("link", name="receipt/1").click()
+        expect(dialog).to_contain_text("the mail server does not respond <script>")
+        page.evaluate(AXE_SCRIPT)
+        assert page.evaluate(SERIOUS, "dialog") == []
+        with page.expect_response("**/retry") as retried:
+            dialog.get_by_role("button", name="Retry task").click()
+        assert retried.value.ok
+        dialog.get_by_role("link", name="Open trace").click()
+        expect(page).to_have_url(re.compile("#/traces/"))
+
+    records = [each for each in console.node.auth.audit() if each.action.endswith(" task")]
+    assert [(each.actor, each.action, each.details) for each in records] == [
+        ("tess", "retry task", "task receipt/1"),
+        ("tess", "cancel task", "task receipt/2"),
+    ]
 
 
 NOW = 1_800_000_000

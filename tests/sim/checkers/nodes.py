@@ -44,6 +44,7 @@ from tests.sim.checkers.kv import KvChecker
 from tests.sim.checkers.linearizability import LoggedOperation, real_time_violation
 from tests.sim.checkers.membership import MembershipChecker
 from tests.sim.checkers.raft import LogChecker
+from tests.sim.checkers.tasks import TaskChecker
 from tests.sim.member import EPOCH
 from tests.sim.workloads.node_config import HeldLock, Operation
 from tests.sim.workloads.node_feature import PLAN, FeatureChecker
@@ -69,10 +70,11 @@ class NodesChecker(LogChecker):
         holdings: Callable[[], list[HeldLock]],
         gossip: GossipSettings,
         features: FeatureChecker,
+        latest_time: Callable[[], float],
     ) -> None:
         self.ring = OwnershipMachine()
         self._locks = LockMachine()
-        groups = GroupMachine()
+        groups, tasks = GroupMachine(), TaskMachine()
         machines = (
             self._locks,
             ConfigMachine(),
@@ -84,10 +86,11 @@ class NodesChecker(LogChecker):
             DurableNames(),
             DataLossMachine(),
             InventoryMachine(),
-            TaskMachine(),
+            tasks,
         )
         super().__init__(sim, CompositeMachine(EPOCH, machines))
         self.events = EventChecker(sim, groups)
+        self.tasks = TaskChecker(sim, self.oracle, tasks, self.events, latest_time)
         self.auth = AuthChecker(sim)
         self.features = features
         self._gossip = MembershipChecker(sim, gossip.reconnect_timeout)
@@ -157,6 +160,7 @@ class NodesChecker(LogChecker):
         if done is None:
             return
         self.events.committed(entry, done)
+        self.tasks.committed()
         if self.kv is not None:
             self.kv.moved(self.ring.state)
         for machine, event in done.events:

@@ -8,8 +8,7 @@ import { useApi } from "../live.js";
 import { Page } from "../page.js";
 import { Dialog, EmptyState, ErrorMessage, LoadWarning, NameSelect } from "../widgets.js";
 
-const WAITING = ["scheduled", "queued", "retrying"];
-const STATES = [...WAITING, "running", "succeeded", "failed", "cancelled"];
+const STATES = ["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"];
 const LEVELS = { retrying: "warn", failed: "error", stopped: "warn" };
 const EXAMPLE = "await node.tasks.enqueue(send_mail, order, delay=3600)";
 
@@ -57,7 +56,7 @@ const SCHEDULE_COLUMNS = [
   ["Task", "", ({ name }) => link({ name }, name)],
   ["Schedule", "mid", ({ expression, timezone }) => `${expression} (${timezone})`],
   ["State", "", stateOf],
-  ["Next tick", "", (row) => row.state !== "removed" && formatRelative(row.next_tick)],
+  ["Next tick", "nowrap", (row) => row.state !== "removed" && formatRelative(row.next_tick)],
   ["Last run", "mid", (row) => row.last_state && link({ id: row.last_run }, row.last_state)],
   ["Missed", "n mid", (row) => formatNumber(row.missed)],
   ["Overlapped", "n mid", (row) => formatNumber(row.overlapped)],
@@ -127,7 +126,7 @@ function TaskDialog({ id, onClose }) {
         }
         <div class="row" style="justify-content:flex-end">
           <button class="btn" onClick=${onClose}>Close</button>
-          ${canWrite && WAITING.includes(task.state) && button("cancel")}
+          ${canWrite && task.cancellable && button("cancel")}
           ${canWrite && task.state === "failed" && button("retry")}
         </div>
       </div>
@@ -135,7 +134,7 @@ function TaskDialog({ id, onClose }) {
   `;
 }
 
-function Overview({ counts, filters }) {
+function Overview({ counts, filters, tools }) {
   const schedules = useApi("/schedules");
   const tasks = useApi(`/tasks?${new URLSearchParams(filters)}`);
   if (!counts.length && !schedules.data?.length)
@@ -149,7 +148,7 @@ function Overview({ counts, filters }) {
     ["Task", "mid", ({ name }) => name],
     ["State", "", stateOf],
     ["Attempts", "n mid", ({ attempts }) => attempts],
-    ["Due", "", ({ due }) => formatRelative(due)],
+    ["Due", "nowrap", ({ due }) => formatRelative(due)],
     ["Last error", "mid break", ({ error }) => error],
   ];
   const renderWarning = ({ name }) => html`
@@ -172,7 +171,10 @@ function Overview({ counts, filters }) {
       ${counts.filter((row) => !row.has_workers && row.queued + row.retrying).map(renderWarning)}
       ${table("Schedules", SCHEDULE_COLUMNS, schedules.data)}
       ${table("Tasks by state", COUNT_COLUMNS, counts)}
-      ${table("Latest tasks", taskColumns, tasks.data) || (tasks.data && noMatch)}
+      <div class="stack">
+        <div class="row" style="flex-wrap:wrap">${tools}</div>
+        ${table("Latest tasks", taskColumns, tasks.data) || (tasks.data && noMatch)}
+      </div>
     </div>
   `;
 }
@@ -196,9 +198,9 @@ export default function Tasks() {
   const states = STATES.map((name) => ({ name }));
   const tools = [select("name", "Task", reply.data), select("state", "State", states)];
   return html`
-    <${Page} title="Tasks" reply=${reply} tools=${tools}>
+    <${Page} title="Tasks" reply=${reply}>
       ${(counts) => html`
-        <${Overview} counts=${counts} filters=${filters} />
+        <${Overview} counts=${counts} filters=${filters} tools=${tools} />
       `}
     <//>
     ${
