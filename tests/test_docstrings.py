@@ -43,7 +43,10 @@ def public_functions() -> dict[str, tuple[Any, type | None]]:
                 method = inspect.getattr_static(value, member, None)
                 method = getattr(method, "__func__", method)
                 # Django documents the methods that its backends have to implement.
-                is_hook = "django" in value.__module__ and member != "__init__"
+                is_hook = member != "__init__" and any(
+                    base.__module__.startswith("django.") and member in vars(base)
+                    for base in value.__mro__
+                )
                 if inspect.isfunction(method) and is_ours(method) and not is_hook:
                     found.setdefault(method, (f"{name}.{member}", value))
     return {name: (function, owner) for function, (name, owner) in found.items()}

@@ -11,14 +11,21 @@ import pytest
 
 import microos
 from microos import aio, blocking
-from tests.behavior.app import SETTINGS, App
+from tests.behavior.app import PATIENCE, SETTINGS, App
+
+# On a slow machine, an expired lease would rerun code, and a short grace period would cancel hooks.
+NO_EXPIRY: dict[str, Any] = {"sync": {"ttl": 10 * PATIENCE}, "shutdown": {"grace_period": PATIENCE}}
+
+
+def is_stopping() -> bool:
+    return microos.current_node()._kernel.members.shutdown_started_at < float("inf")
 
 
 async def test_hooks_enclose_everything_that_a_service_does(app: App) -> None:
     shop, steps = microos.Service("shop"), list[str]()
     caller = await app.open()
-    await caller.config.set("shop.url", "db://shop")
-    await caller.event.topic("order.placed").publish("o-1")
+    await caller.config.set("shop.url", "db://shop", timeout=PATIENCE)
+    await caller.event.topic("order.placed").publish("o-1", timeout=PATIENCE)
 
     @shop.lifespan
     async def pool() -> AsyncIterator[str]:
@@ -39,13 +46,14 @@ async def test_hooks_enclose_everything_that_a_service_does(app: App) -> None:
         yield f"{pool.get()}/cursor"
         steps.append(f"close {pool.get()}")
 
-    @shop.check
+    @shop.check(every=10 * PATIENCE)
     async def database() -> None:
         steps.append(f"check {cursor.get()}")
 
     @shop.leader_task
     async def settle() -> None:
         steps.append(f"lead {cursor.get()}")
+        await app.eventually(is_stopping)  # A restart could race with the steps of the shutdown.
 
     @shop.on("order.placed", group="shop", durable=True, attempts=1)
     async def placed(order: str) -> None:
@@ -53,14 +61,13 @@ async def test_hooks_enclose_everything_that_a_service_does(app: App) -> None:
 
     @shop.rpc
     async def query() -> str:
-        health = microos.current_node()._kernel.members
         steps.append("query")
-        await app.eventually(lambda: health.shutdown_started_at < float("inf"))
+        await app.eventually(is_stopping)
         steps.append("drained")
         return cursor.get()
 
     async def serve() -> None:
-        async with app.running(shop):
+        async with app.running(shop, **NO_EXPIRY):
             started = {f"{what} db://shop/cursor" for what in ("check", "lead", "event")}
             await app.eventually(lambda: {"query", *started} <= set(steps))
 
