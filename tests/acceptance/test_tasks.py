@@ -285,6 +285,20 @@ def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks()
     run_cluster(scenario, 3, first=1, seeds=1, services=on_machine(1, [mailer([])]))
 
 
+def test_a_stream_of_single_tasks_is_delivered_in_batches() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[cluster.leader()]
+        group = node._kernel.log.group
+        assert group is not None
+        before = group.machines.applied
+        handles = [await node.tasks.enqueue(send, number) for number in range(50)]
+        assert await handles[-1].result() == 98
+        assert group.machines.applied - before < 3 * len(handles)
+
+    run_cluster(scenario, 3, services=on_machine(0, [mailer([])]))
+
+
 def test_a_backup_without_events_restores_scheduled_and_queued_tasks() -> None:
     backups: list[bytes] = []
 
