@@ -67,8 +67,8 @@ CHUNK_MAX = 4 * limits.MIB
 WRITE_BYTES = 1 * limits.MIB
 """Bytes per write, kept small so that writing a snapshot doesn't hold up WAL writes."""
 
-LARGE_SNAPSHOT_CHUNKS = 64
-"""The number of chunks above which a snapshot's buffers are worth returning to the system."""
+RELEASE_MEMORY_ABOVE = 1 * limits.MIB
+"""Bytes of snapshot, or of log that it replaces, above which its buffers are worth releasing."""
 
 _HEAD = struct.Struct("<8sHHIQI")
 _CHUNK = struct.Struct("<IIQ")

@@ -14,6 +14,7 @@ position.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -277,6 +278,12 @@ class CompositeMachine:
         Args:
             without: Numbers of the state machines to omit.
         """
+        chunks = list(self.snapshot_lazily(without))
+        assert all(len(chunk) <= limits.SNAPSHOT_CHUNK for chunk in chunks)
+        return chunks
+
+    def snapshot_lazily(self, without: Collection[int] = ()) -> Iterator[bytes]:
+        """Like `snapshot`, but copy the serialized state into chunks only as they are consumed."""
         system = encode(
             _SystemState(
                 self.applied,
@@ -286,10 +293,12 @@ class CompositeMachine:
                 self.cluster_version,
             )
         )
-        chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, system))
-        chunks += self.snapshot_only([number for number in self._machines if number not in without])
-        assert all(len(chunk) <= limits.SNAPSHOT_CHUNK for chunk in chunks)
-        return chunks
+        machines = [
+            _encode_chunks(number, machine.version, machine.snapshot())
+            for number, machine in self._machines.items()
+            if number not in without
+        ]
+        return chain(_encode_chunks(SYSTEM, SYSTEM_VERSION, system), *machines)
 
     def snapshot_only(self, numbers: Iterable[int]) -> list[bytes]:
         """Serialize only the given state machines into chunks."""

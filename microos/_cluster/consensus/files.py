@@ -246,14 +246,14 @@ async def replay(log: OpenLog, machines: Sequence[StateMachine]) -> CompositeMac
     Call this before the node joins the Raft group, because a long replay would delay heartbeats.
     Events emitted during the replay are discarded, since they predate the restart.
     """
-    from microos._storage.snapshot import LARGE_SNAPSHOT_CHUNKS
+    from microos._storage.snapshot import RELEASE_MEMORY_ABOVE
 
     state = CompositeMachine(log.epoch, machines)
-    if chunk_count := len(log.snapshot):
+    if size := sum(map(len, log.snapshot)):
         state.restore(log.snapshot)
         # Free the snapshot, which may be large, because `log` outlives this call.
         log.snapshot = ()
-        if chunk_count > LARGE_SNAPSHOT_CHUNKS:
+        if size > RELEASE_MEMORY_ABOVE:
             release_free_memory()
     committed = min(log.hard_state.commit, log.log.last_index)
     for entry in log.log.slice(Index(state.applied + 1), committed):

@@ -18,7 +18,7 @@ from microos._base.types import Index
 from microos._cluster.consensus.disk_retry import RETRY_DELAY
 from microos._cluster.runtime import Runtime
 from microos._cluster.statistics import QueueStatistics
-from microos._storage.snapshot import LARGE_SNAPSHOT_CHUNKS, drop_older, write_snapshot
+from microos._storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_snapshot
 from microos._storage.wal import WriteAheadLog
 from microos.errors import LimitError, StorageError, UnavailableError
 from microos.raft.composite import CompositeMachine
@@ -196,7 +196,7 @@ class RaftStorage:
         """Write a received snapshot to its file, which must exist before the log refers to it."""
         if mark in self._restoring:  # A previous attempt may already have written the file.
             await write_snapshot(self._runtime.disk, mark, self._restoring[mark])
-            if len(self._restoring.pop(mark)) > LARGE_SNAPSHOT_CHUNKS:
+            if sum(map(len, self._restoring.pop(mark))) > RELEASE_MEMORY_ABOVE:
                 release_free_memory()
         self._mark = mark
 
@@ -233,14 +233,13 @@ class RaftStorage:
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace the log and the state.
         mark = SnapshotMark(applied, term, self._machines.configuration, self._machines.time)
-        state = self._machines.snapshot()
+        state = self._machines.snapshot_lazily()
         if self._save_files is not None:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
-        if len(state) > LARGE_SNAPSHOT_CHUNKS:
-            del state
-            release_free_memory()
         await self._wal.compact(mark)
+        if size > RELEASE_MEMORY_ABOVE:
+            release_free_memory()
         await drop_older(self._runtime.disk, mark)
         self.bytes_since_mark = max(0, self.bytes_since_mark - size)
         if self._mark is None or self._mark.index < mark.index:

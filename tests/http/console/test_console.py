@@ -355,6 +355,7 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         )
         expect(page.locator(".map a.warn[aria-label*='consumed by refunds']")).to_be_visible()
         expect(page.locator(".map a[href='#/services/refunds']")).to_be_visible()
+        expect(page.locator(".map a[href*='microos.task']")).to_have_count(0)
         page.locator("a[href='#/events/groups/refunds']").first.click()
         failing, dead = (
             page.get_by_role("region", name=n) for n in ("Failing events", "Dead letters")
