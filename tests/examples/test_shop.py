@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 import requests
@@ -80,7 +81,7 @@ def test_the_shops_own_tests_pass(shop: Project) -> None:
 def test_microos_dev_runs_the_shop_and_keeps_its_data_across_ctrl_c(shop: Project) -> None:
     user = {"email": "ann@example.com", "password": "correct horse battery"}
 
-    def post(path: str, body: object, **headers: str) -> requests.Response:
+    def post(path: str, body: dict[str, Any], **headers: str) -> requests.Response:
         return requests.post(shop.url + path, json=body, headers=headers, timeout=TIMEOUT)
 
     with shop.start(MICROOS, "dev") as dev:

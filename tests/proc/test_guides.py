@@ -231,9 +231,9 @@ def test_the_first_readme_example_responds(folder: Folder) -> None:
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
     folder.write(blocks("celery.md", "python"))
 
-    worker = folder.start("microos run jobs:stock")
+    worker = folder.start(commands("celery.md", "microos run")[0])
 
-    assert folder.run("python enqueue.py") == "ordered 5 of book", folder.log
+    assert folder.run("python enqueue.py") == "ordered 5 of book\n", folder.log
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(TIMEOUT) == 0, folder.log
 
@@ -265,7 +265,7 @@ def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -
 def test_the_trio_application_runs_until_sigterm(folder: Folder) -> None:
     folder.write(blocks("trio.md", "python"))
 
-    assert folder.run("python restock.py") == "left: 110", folder.log
+    assert folder.run("python restock.py") == "left: 110\n"
     process = folder.start(commands("trio.md", "microos run")[0])
 
     eventually(lambda: "front_end=trio" in folder.log, f"the service is ready: {folder.log}")
