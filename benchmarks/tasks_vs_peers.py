@@ -348,7 +348,7 @@ def main() -> int:
         print(f"a peer is not installed ({error}); run `make bench`", file=sys.stderr)
         return 1
     about = _harness.machine(f"redis-server {redis.removeprefix('v=')}", *peers)
-    rounds, seconds = (2, 1.0) if options.quick else (5, 2.0)
+    rounds, seconds = (2, 1.0) if options.quick else (5, 1.5)
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))  # A failed run leaves its logs here.
     waiting = measure_waiting(folder, 5 * seconds)
     rates, costs = measure_rates(folder, rounds, seconds)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from microos._base.types import Index
+from microos._cluster.consensus.streamer import BATCH_INTERVAL, FEED_WAIT
 from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.testing._sim.machine import SimulatedMachine
@@ -78,6 +79,8 @@ class Layer:
         self.plan(self._plan)
         self.sim.call_at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
+        if self.config.tasks_ns:  # Cron never stops, and clients get its entries only in batches.
+            travel += int((FEED_WAIT + BATCH_INTERVAL) * SECOND)
         self.sim.call_at(self.config.end_ns - travel, self._settle)
 
     def _settle(self) -> None:
