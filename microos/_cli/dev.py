@@ -13,6 +13,7 @@ forked from a process that has already imported the common libraries (`preload.p
 from __future__ import annotations
 
 import argparse
+import fcntl
 import logging
 import multiprocessing
 import os
@@ -123,6 +124,7 @@ def main(arguments: Sequence[str]) -> int:
             raise SettingsError([missing_extra("this command", extra) for extra in extras])
         os.chdir(find_project(Path.cwd()))
         read_project()  # Report mistakes before anything is set up.
+        _lock_project()
         supervisor = _DevSupervisor(options.console_port)
     except MicroosError as error:
         return report_error(PROGRAM, error)
@@ -177,12 +179,28 @@ def read_project() -> DevProject:
     return project
 
 
+def _lock_project() -> None:
+    """Create the project's state directory, and lock it until this process exits.
+
+    The data directory's own lock isn't enough, because a second node would share it as a worker.
+    """
+    directory = DEV_ADDRESS_FILE.parent.absolute()
+    try:
+        directory.mkdir(exist_ok=True)
+        (directory / ".gitignore").write_text("*\n")
+        lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        message = f"another `{PROGRAM}` is running in {directory.parent}; stop it first"
+        raise UnavailableError(message, reason="taken") from None
+    except OSError as error:
+        raise SettingsError([f"cannot keep the cluster's data in {directory}: {error}"]) from error
+
+
 def _project_secret() -> str:
     """Return the project's cluster secret, which is generated once because it encrypts the data."""
     path = DEV_ADDRESS_FILE.with_name("secret")
     try:
-        path.parent.mkdir(exist_ok=True)
-        path.with_name(".gitignore").write_text("*\n")
         path.touch(0o600)
         if not path.stat().st_size:
             path.write_text(generate_secret())
@@ -364,17 +382,11 @@ class _DevSupervisor(Supervisor):
 
         root = Path.cwd()
 
-        def is_relevant(change: object, name: str) -> bool:
-            path = Path(os.path.relpath(name, root))
-            # Editors' lock files and virtual environments are hidden or contain `site-packages`.
-            is_ignored = any(part[0] == "." or part == "site-packages" for part in path.parts)
-            return not is_ignored and (path.suffix == ".py" or str(path) in CONFIG_FILES)
-
         try:
             # Irrelevant changes, such as the cluster's writes, also prolong the debouncing.
             for changes in watchfiles.watch(
                 root,
-                watch_filter=is_relevant,
+                watch_filter=lambda change, name: _needs_reload(root, name, change.name == "added"),
                 debounce=300,
                 stop_event=stop,
                 ignore_permission_denied=True,
@@ -446,7 +458,6 @@ class _DevSupervisor(Supervisor):
             self._has_cluster = True
             with suppress(OSError):
                 DEV_ADDRESS_FILE.write_text(self._address)
-                DEV_ADDRESS_FILE.with_name(".gitignore").write_text("*\n")
             self._say(f"cluster: MICROOS_NODE={self._address}")
             self._say(f"console: http://{self._console}/#token={detail}")
             for name, url in self._urls.items():
@@ -459,7 +470,7 @@ class _DevSupervisor(Supervisor):
             if code == -9:
                 self._say(f"{worker.name} did not stop in time and was killed")
         elif worker is self._cluster and not self._has_cluster:
-            self._say(f"the cluster failed to start; is another `{PROGRAM}` running here?")
+            self._say("the cluster failed to start")
             self.exit_code = max(code, 1)
             self._stop()
         elif code == USAGE and worker is not self._cluster:
@@ -485,6 +496,17 @@ class _DevSupervisor(Supervisor):
         with suppress(OSError):  # The workers must still be stopped if the terminal has closed.
             while data:
                 data = data[os.write(1, data) :]
+
+
+def _needs_reload(root: Path, name: str, is_new: bool) -> bool:
+    path = Path(os.path.relpath(name, root))
+    # Editors' lock files and virtual environments are hidden or contain `site-packages`.
+    if any(part[0] == "." or part == "site-packages" for part in path.parts):
+        return False
+    if path.suffix == ".py" or str(path) in CONFIG_FILES:
+        return True
+    # When a package is moved or renamed, only its directory is reported.
+    return is_new and any(file.endswith(".py") for *_, files in os.walk(name) for file in files)
 
 
 def _labels(targets: Sequence[str]) -> dict[str, str]:

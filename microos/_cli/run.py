@@ -276,9 +276,11 @@ def _run_with_asyncio(
 
 
 class _WorkerPool(Supervisor):
-    """Keeps identical workers running, once one of them has shown that the application starts."""
+    """Keeps workers running, once one of each kind has shown that the application starts."""
 
-    _has_opened = False
+    def __init__(self, workers: Sequence[Worker]) -> None:
+        super().__init__(workers)
+        self._known_to_start: list[object] = []
 
     def on_signal(self, number: int) -> None:
         if not self.is_stopping:
@@ -288,8 +290,9 @@ class _WorkerPool(Supervisor):
             worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
 
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
-        self._has_opened |= event == "opened"
-        if event == "imported":
+        if event == "opened" and worker.main not in self._known_to_start:
+            self._known_to_start.append(worker.main)
+        elif event == "imported":
             worker.send("start")
         elif event == "left":  # A restarted worker would undo `microos leave`.
             self._stop()
@@ -300,7 +303,7 @@ class _WorkerPool(Supervisor):
                 self.exit_code = self.exit_code or (1 if code < 0 else code)
             return
         fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
-        if self._has_opened:
+        if worker.main in self._known_to_start:
             log_node_event(record("warning", "worker.exited", fields | {"delay": worker.restart()}))
         else:
             log_node_event(record("error", "worker.failed_to_start", fields))

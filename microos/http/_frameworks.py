@@ -14,7 +14,13 @@ from typing import Any
 
 from microos import blocking
 from microos._values import InvalidValueError
-from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
 from microos.http._responses import STATUSES, RawResponse, classify, encode, retry_headers
 from microos.service._current import lazy_nodes, nodes
 from microos.trace._web import _record_handled_exception
@@ -57,10 +63,12 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
 
 
 def _is_deployment_fault(error: MicroosError) -> bool:
-    return (
-        type(error) is RejectedError
-        and error._origin != "application"
-        and (error.reason in DEPLOYMENT_FAULTS or isinstance(error.__cause__, InvalidValueError))
+    if error._origin == "application":
+        return False
+    if type(error) is LimitError:
+        return error.reason == "quota"  # A store or a disk is full, however small the request.
+    return type(error) is RejectedError and (
+        error.reason in DEPLOYMENT_FAULTS or isinstance(error.__cause__, InvalidValueError)
     )
 
 

@@ -104,7 +104,13 @@ class _SignedBucket:
         return self._update(key, lambda old: None if old is None else change(old), ttl)
 
     def delete(self, key: str) -> bool:
-        return self.replace(key, bytes, 0) is not None
+        def remove(value: object) -> bytes:
+            # Also remove a value we can't verify, which a worker with a newer key may accept.
+            if value is None or value == _DELETED:
+                raise _DeclinedError
+            return _DELETED
+
+        return self._apply(key, remove, _DELETED_TTL) is not None
 
     def clear(self) -> None:
         def delete_all(bucket: Any) -> None:
@@ -124,7 +130,9 @@ class _SignedBucket:
                 raise _DeclinedError
             return _DELETED if is_deletion else self._sign(key, payload)
 
-        ttl = _DELETED_TTL if is_deletion else ttl
+        return self._apply(key, apply, _DELETED_TTL if is_deletion else ttl)
+
+    def _apply(self, key: str, apply: Callable[[object], bytes], ttl: float | None) -> bytes | None:
         try:
             value: bytes = self._run(
                 lambda bucket: bucket.update(key, apply, initial=None, ttl=ttl)

@@ -31,6 +31,7 @@ try:
     from starlette.applications import Starlette
     from starlette.middleware import Middleware
     from starlette.responses import Response
+    from starlette.routing import Router
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "http")) from error
@@ -90,16 +91,19 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
     app.build_middleware_stack = build_middleware_stack  # type: ignore[method-assign]
 
 
-def _map_errors(app: Starlette) -> None:
+def _map_errors(app: object) -> None:
     """Add the error middleware to an application and to those that are mounted in it.
 
     A mounted application would otherwise respond with 500 before the error reached its parent.
     """
-    errors = Middleware(_ErrorMiddleware)
-    app.user_middleware = [errors, *app.user_middleware, errors]
-    for route in app.routes:
-        if isinstance(mounted := getattr(route, "app", None), Starlette):
-            _map_errors(mounted)
+    if isinstance(app, Starlette):
+        errors = Middleware(_ErrorMiddleware)
+        app.user_middleware = [errors, *app.user_middleware, errors]
+    if isinstance(app, Starlette | Router):
+        for route in app.routes:
+            _map_errors(route)
+    elif (inner := getattr(app, "app", None)) is not None:  # A mount, a host or middleware.
+        _map_errors(inner)
 
 
 class _CurrentNodeMiddleware:

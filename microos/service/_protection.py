@@ -25,10 +25,10 @@ avoidance and control" (SIGCOMM 1988), additive increase and multiplicative decr
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from inspect import signature
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -37,10 +37,11 @@ from microos._base.clock import Clock
 from microos._base.exceptions import mark_as_request_error
 from microos._base.hashing import secure_u64
 from microos._cluster.calls.incoming import Handler, IncomingCall
-from microos._values import UNTYPED
 from microos.errors import OverloadedError
 from microos.rpc.messages import HandlerResponse
 from microos.service._types import HandlerParameter, is_async
+
+T = TypeVar("T")
 
 BY_ACCOUNT, BY_SERVICE = "@account", "@service"
 """The rate limit keys that identify the caller. No parameter can have such a name."""
@@ -128,9 +129,20 @@ def key_function(
     def key_of(arguments: tuple[Any, ...]) -> int:
         values = [*arguments, *(each.new_default() for each in parameters[len(arguments) :])]
         value = function(**{name: values[indexes[name]] for name in names})
-        return secure_u64(UNTYPED.encode(value, f"{endpoint}: invalid rate limit key"))
+        # A caller must not get a new allowance by reordering a dict or spelling out a default.
+        return secure_u64(msgspec.json.encode(value, enc_hook=_plain_key, order="deterministic"))
 
     return key_of
+
+
+def _plain_key(value: Any) -> object:
+    if hasattr(value, "get_secret_value"):
+        return value.get_secret_value()
+    if hasattr(type(value), "model_fields_set"):
+        return dict(value)
+    if type(value).__str__ is object.__str__:  # type: ignore[comparison-overlap]
+        raise TypeError(f"a {type(value).__name__} can't be a rate limit key; return a string")
+    return str(value)
 
 
 class RateLimiter:
@@ -241,23 +253,30 @@ class ConcurrencyLimiter:
     def protect(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls above the concurrency limit are shed."""
 
-        async def limited(call: IncomingCall) -> bytes | HandlerResponse:
-            if self._running >= self.limit:
-                raise OverloadedError(
+        return lambda call: self.run(call, handler)
+
+    def check(self, call: IncomingCall) -> None:
+        """Raise `OverloadedError` if the service is at its concurrency limit."""
+        if self._running >= self.limit:
+            raise mark_as_request_error(
+                OverloadedError(
                     f"call to {call.endpoint} was rejected: {self._service!r} is shedding load at "
                     f"its concurrency limit of {self._running} calls; retry on another instance",
                     reason="shed",
                     retry_after=self._mean_duration,
                 )
-            started = self._clock.now()
-            self._running += 1
-            try:
-                return await handler(call)
-            finally:
-                self._running -= 1
-                self._ended(started, call.deadline)
+            )
 
-        return limited
+    async def run(self, call: IncomingCall, handler: Callable[[IncomingCall], Awaitable[T]]) -> T:
+        """Run a handler within the concurrency limit, or shed the call."""
+        self.check(call)
+        started = self._clock.now()
+        self._running += 1
+        try:
+            return await handler(call)
+        finally:
+            self._running -= 1
+            self._ended(started, call.deadline)
 
     def _ended(self, started: float, deadline: float) -> None:
         elapsed = self._clock.now() - started

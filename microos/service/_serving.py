@@ -222,8 +222,9 @@ def serve_endpoints(
                 settings.idle,
                 access,
                 limiter if is_keyed else None,
+                load if is_keyed else None,
             )
-            if load is not None:
+            if load is not None and not is_keyed:
                 handler = load.protect(handler)
             if limiter is not None and not is_keyed:
                 handler = limiter.protect(handler)
@@ -241,6 +242,7 @@ def _bind(
     idle: float,
     access: Authorizer,
     keyed_limiter: RateLimiter | None,
+    keyed_load: ConcurrencyLimiter | None,
 ) -> Handler:
     """Build the request handler for one endpoint.
 
@@ -248,6 +250,8 @@ def _bind(
         node: The object that `current_node()` returns inside middleware.
         keyed_limiter: The endpoint's rate limiter, if it has keys. Unlike other limits, it applies
             after authorization, so that a denied call can't use up someone else's allowance.
+        keyed_load: The service's concurrency limiter, if the endpoint has a keyed rate limit. It
+            applies after that limit, so that one key's waiting calls can't crowd out the others.
     """
     name = endpoint.name
     has_streams = endpoint.yields or endpoint.stream_index is not None
@@ -333,11 +337,15 @@ def _bind(
 
     async def run_in_steps(call: Call, incoming: IncomingCall) -> bytes:
         """Serve a call that uses streams, middleware or a keyed rate limit, one step at a time."""
-        is_json, streams = bool(incoming.flags & JSON), incoming.streams
         if keyed_limiter is None:
-            arguments = await decode(incoming)
-        else:
-            arguments = await decode_within_limit(keyed_limiter, call, incoming)
+            return await run_decoded(call, await decode(incoming), incoming)
+        if keyed_load is not None:
+            keyed_load.check(incoming)  # Shed the call before it uses up its key's allowance.
+        rest = partial(run_decoded, call, await decode_within_limit(keyed_limiter, call, incoming))
+        return await (rest(incoming) if keyed_load is None else keyed_load.run(incoming, rest))
+
+    async def run_decoded(call: Call, arguments: tuple[Any, ...], incoming: IncomingCall) -> bytes:
+        is_json, streams = bool(incoming.flags & JSON), incoming.streams
         function = handler
         if streams is not None and endpoint.yields:
             function = _stream_results(endpoint, handler, adapter, streams.results, is_json)

@@ -91,6 +91,10 @@ def cluster(
                 await catch_up(node)
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+        signature = inspect.signature(test)
+        parameters = list(signature.parameters.values())
+        position = 1 if parameters and parameters[0].name in ("self", "cls") else 0
+
         @wraps(test)
         def run(*arguments: Any, **options: Any) -> None:
             for_test = backend or _backend_of([test])
@@ -110,7 +114,7 @@ def cluster(
 
             async def run_test(view: Any) -> None:
                 try:
-                    await test(view, *arguments, **options)
+                    await test(*arguments[:position], view, *arguments[position:], **options)
                 except (trio.Cancelled, GeneratorExit):
                     raise
                 # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors
@@ -142,9 +146,8 @@ def cluster(
                 )
                 raise
 
-        signature = inspect.signature(test)
-        others = list(signature.parameters.values())[1:]
-        # Hide the first parameter, or pytest would look for a fixture with the same name.
+        others = [*parameters[:position], *parameters[position + 1 :]]
+        # Hide the cluster's parameter, or pytest would look for a fixture with the same name.
         run.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
         return run
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import sys
 from collections.abc import Iterator
@@ -9,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from microos._cli.dev import _needs_reload
+from microos._cli.run import _WorkerPool
+from microos._cli.supervisor import Worker
 from tests.cli import terminal
 
 
@@ -60,3 +64,35 @@ def test_dev_explains_a_bad_project(text: str, message: str) -> None:
     ended = terminal.microos("dev")
 
     assert (ended.returncode, message in ended.stderr) == (2, True), ended.stderr
+
+
+def test_dev_runs_only_once_in_a_project() -> None:
+    Path("pyproject.toml").write_text("[tool.microos.dev]\nservices = ['run_good:service']")
+    Path(".microos").mkdir()
+
+    with Path(".microos/lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        ended = terminal.microos("dev")
+
+    assert (ended.returncode, "another `microos dev` is running" in ended.stderr) == (3, True)
+
+
+@pytest.mark.parametrize(("failing", "exit_code"), [(0, 3), (1, 0)])
+def test_only_a_worker_like_one_that_has_started_is_restarted(failing: int, exit_code: int) -> None:
+    with_http, plain = (lambda link: 0), (lambda link: 0)
+    pool = _WorkerPool([Worker("1", with_http), Worker("2", plain), Worker("3", plain)])
+
+    pool.on_report(pool.workers[2], "opened", "")
+    pool.on_exit(pool.workers[failing], 3)
+
+    assert (pool.is_stopping, pool.exit_code) == (bool(exit_code), exit_code)
+
+
+def test_dev_reloads_when_a_package_is_moved_into_place(tmp_path: Path) -> None:
+    files = {"shop": "orders/api.py", "uploads": "a.png", ".venv": "a.py", "__pycache__": "a.pyc"}
+    for directory, name in files.items():
+        (tmp_path / directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / directory / name).touch()
+
+    assert [each for each in files if _needs_reload(tmp_path, each, True)] == ["shop"]
+    assert not _needs_reload(tmp_path, "shop", False)

@@ -229,6 +229,8 @@ class TestCache:
             assert cache.get("key") == 1
         with override_settings(SECRET_KEY="new"):
             assert cache.get("key") is None
+            cache.delete("key")
+        assert cache.get("key") is None
 
 
 session_calls = st.one_of(

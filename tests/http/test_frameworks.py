@@ -15,7 +15,7 @@ from flask import Flask
 from starlette.applications import Starlette
 from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import JSONResponse, StreamingResponse
-from starlette.routing import Route
+from starlette.routing import Mount, Route
 from starlette.testclient import TestClient
 
 import microos
@@ -68,6 +68,8 @@ CASES: dict[str, tuple[Any, int]] = {
     "forbidden": (microos.UnauthorizedError("not yours"), 403),
     "conflict": (error_from_name("ConflictError", "changed", "version"), 409),
     "large": (microos.LimitError("too large"), 413),
+    "full": (error_from_name("LimitError", "secret", "quota"), 500),
+    "over_quota": (microos.LimitError("your plan allows three", reason="quota"), 413),
     "limited": (microos.OverloadedError("secret", reason="rate_limit", retry_after=1.2), 429),
     "open": (microos.CircuitOpenError("secret", retry_after=15), 503),
     "uncertain": (microos.UncertainError("secret", retry_after=1), 504),
@@ -219,12 +221,14 @@ async def fail() -> None:
 
 
 def test_errors_are_mapped_wherever_a_response_is_still_possible() -> None:
-    app, mounted = FastAPI(), FastAPI()
+    app, mounted, nested = FastAPI(), FastAPI(), FastAPI()
     install(app)
     app.add_middleware(CORSMiddleware, allow_origins=["*"])
     app.get("/route")(fail)
     mounted.get("/route")(fail)
     app.mount("/mounted", mounted)
+    nested.get("/route")(fail)
+    app.routes.append(Mount("/api", routes=[Mount("/v1", CORSMiddleware(nested))]))
 
     @app.middleware("http")
     async def guard(request: Request, proceed: Any) -> Any:
@@ -249,7 +253,7 @@ def test_errors_are_mapped_wherever_a_response_is_still_possible() -> None:
 
     client = TestClient(app, headers={"Origin": "http://localhost"})
 
-    for url in ("/route", "/mounted/route", "/middleware", "/group"):
+    for url in ("/route", "/mounted/route", "/api/v1/route", "/middleware", "/group"):
         assert client.get(url).status_code == 503, url
     assert client.get("/route").headers["Access-Control-Allow-Origin"] == "*"
     with pytest.raises(microos.NoQuorumError):

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address
 from math import inf
 from typing import Any
 
 import pytest
 import trio
+from pydantic import BaseModel, SecretStr
 
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._security.access import Authorizer, Identity
 from microos.errors import OverloadedError, UnauthorizedError
-from microos.service._protection import RateLimit, RateLimiter, RateLimitKeysEvicted
+from microos.service._protection import RateLimit, RateLimiter, RateLimitKeysEvicted, key_function
 from microos.service._service import Service
+from microos.service._types import HandlerParameter
 from tests.service.nodes import Node, Sent
 
 
@@ -79,6 +82,50 @@ async def test_a_waiting_call_does_not_delay_other_keys(autojump_clock: trio.abc
         finished.append(trio.current_time())
 
     assert finished == pytest.approx([0.0, 0.0, 10.0])
+
+
+async def test_waiting_calls_do_not_use_up_the_adaptive_limit(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    shop = Service("shop", adaptive_limit=True)
+
+    @shop.rpc(rate=10.0, burst=1, rate_key="user", wait=True)
+    async def order(user: str) -> None:
+        await trio.sleep(0.01)
+
+    node = Node(shop)
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(node.send, sent("ann"))
+        await trio.sleep(0.05)
+        await node.send(sent("bob"))
+
+    async with trio.open_nursery() as nursery:
+        for user in range(20):
+            nursery.start_soon(node.send, sent(str(user)))
+        await trio.sleep(0.005)
+        with pytest.raises(OverloadedError, match="shedding load"):
+            await node.send(sent("carl"))
+
+
+class User(BaseModel):
+    name: str
+    team: str = ""
+
+
+@pytest.mark.parametrize(
+    ("first", "same", "other"),
+    [
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1}),
+        (User(name="ann"), User(name="ann", team=""), User(name="bob")),
+        (SecretStr("a"), SecretStr("a"), SecretStr("b")),
+        (IPv4Address(1), IPv4Address(1), IPv4Address(2)),
+    ],
+)
+def test_equal_values_are_the_same_key(first: Any, same: Any, other: Any) -> None:
+    key_of = key_function("a.b", "user", [HandlerParameter("user", Any, None)])
+
+    assert key_of and key_of((first,)) == key_of((same,)) != key_of((other,))
 
 
 def test_memory_is_bounded_without_freeing_a_busy_key(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -101,6 +101,8 @@ def test_an_asyncio_application_replays_exactly() -> None:
         assert await asyncio.gather(*calls) == [6, 8, 10]
         assert await nodes[1].kv.bucket("sold", int).get("all") == 6
         assert [n async for n in nodes[2].call(doubled, numbers())] == [0, 2, 4]
+        caller = nodes[2].with_options(timeout=60.0)
+        assert [n async for n in caller.call(doubled, numbers=numbers())] == [0, 2, 4]
         done, _ = await asyncio.wait([asyncio.create_task(asyncio.sleep(1, n)) for n in range(20)])
         await nodes.wait_until(lambda: len(log) == 6, 10.0)
         runs.append(([*log], [task.result() for task in done], nodes._sim.trace_hash()))
@@ -243,3 +245,9 @@ def test_failures_reach_pytest() -> None:
         testing.cluster(1, timeout=5)(hangs)()
     with pytest.raises(AssertionError, match="cannot use threads"):
         testing.cluster(1)(uses_a_thread)()
+
+
+class TestInAClass:
+    @testing.cluster(1)
+    async def test_the_cluster_follows_self(self, nodes: testing.Cluster, tmp_path: Any) -> None:
+        assert (type(self), nodes[0].name, tmp_path.is_dir()) == (TestInAClass, "n0", True)

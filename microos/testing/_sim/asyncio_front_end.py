@@ -18,6 +18,7 @@ from microos._base.handle import context_for_node
 from microos._node.node import Node
 from microos._portal.event_loop import AsyncioFrontEnd
 from microos._portal.portal import Item, Portal, PortalRequest
+from microos.service._remote import Caller
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop, owner
 from microos.testing._sim.cluster import Cluster
 from microos.testing._sim.gate import Gate
@@ -91,7 +92,7 @@ class SimulatedFrontEnd(AsyncioFrontEnd):
 
     def wrap(self, handle: Any) -> Any:
         proxy = super().wrap(handle)
-        if isinstance(handle, Node):
+        if isinstance(handle, Node | Caller):
             call = proxy.call
 
             @wraps(call)
