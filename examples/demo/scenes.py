@@ -155,7 +155,7 @@ def _kill_the_leader(cluster: Cluster, screen: Screen, traffic: Traffic) -> None
 
 
 def _waiting_mails(node: Node) -> int:
-    return len(node.ask("task.list", name="mail.send", state="scheduled", limit=1000))
+    return len(node.ask("task.list", name="mail.send", state="scheduled", limit=500))
 
 
 def _wait_for_new_leader(

@@ -33,6 +33,13 @@ from microos.raft.quorum import joint_quorum_index
 READS_MAX = 65_536
 """Maximum pending reads per member. Excess reads are dropped and must be retried."""
 
+ROUNDS_MAX = 4
+"""Maximum unconfirmed rounds. Further reads wait, and then share one round.
+
+A round costs two messages per member. Without this backpressure, reads that time out in an
+overloaded cluster are retried in ever more rounds, until nothing commits anymore.
+"""
+
 
 class LinearizableRead(NamedTuple):
     """A read request. `requester` is None if the read originated on this member."""
@@ -65,8 +72,8 @@ class ReadIndexQueue:
 
     @property
     def waiting(self) -> bool:
-        """Whether reads are waiting for the next round."""
-        return bool(self._waiting)
+        """Whether reads are waiting for the next round, and that round may start."""
+        return bool(self._waiting) and len(self._rounds) < ROUNDS_MAX
 
     # Leader.
 

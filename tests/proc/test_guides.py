@@ -314,6 +314,13 @@ SHOP = """\
 export MICROOS_SECRET="$(microos keygen)"
 ```
 ```python
+import asyncio
+import os
+
+os.environ["MICROOS_KV__REQUIRE_DATA_DIR"] = "false"
+asyncio.run(asyncio.sleep(0))  # This makes the block a script, which runs before the node opens.
+```
+```python
 from shop.orders import service as orders
 from shop.stock import service as stock
 ```

@@ -15,7 +15,7 @@ from microos.raft.messages import (
     ReadIndexRequest,
     ReadIndexResponse,
 )
-from microos.raft.reads import READS_MAX, LinearizableRead, ReadIndexQueue
+from microos.raft.reads import READS_MAX, ROUNDS_MAX, LinearizableRead, ReadIndexQueue
 from tests.raft.network import E, Network, configuration, core, drain, entries, node
 
 
@@ -40,6 +40,20 @@ def test_all_reads_of_a_turn_share_one_round() -> None:
 
     assert len(sent) == 2
     assert len({m.round for m in sent}) == 1
+
+
+def test_reads_share_a_round_while_the_followers_are_slow_to_respond() -> None:
+    """A round for every read would keep an overloaded cluster from ever catching up."""
+    network = Network("abc")
+    leader = network.elect("a")
+    before = leader.core._reads.round
+
+    contexts = [network.read("a") for _ in range(50)]
+    assert leader.core._reads.round == before + ROUNDS_MAX
+    network.settle()
+
+    assert [ready.context for ready in leader.reads] == contexts
+    assert leader.core._reads.round == before + ROUNDS_MAX + 1
 
 
 def test_a_read_waits_until_the_leader_has_committed_an_entry_of_its_term() -> None:
