@@ -180,10 +180,7 @@ def read_project() -> DevProject:
 
 
 def _lock_project() -> None:
-    """Create the project's state directory, and lock it until this process exits.
-
-    The data directory's own lock isn't enough, because a second node would share it as a worker.
-    """
+    """Create the project's state directory, and lock it until this process exits."""
     directory = DEV_ADDRESS_FILE.parent.absolute()
     try:
         directory.mkdir(exist_ok=True)
@@ -325,7 +322,7 @@ class _DevSupervisor(Supervisor):
             raft={"observer": False, "voters": 1},
             ring={"participate": True, "batch_window": 0.01, "batch_window_max": 0.01},
         )
-        process = ServiceProcess((), settings, _start_logging, http=self._console)
+        process = ServiceProcess((), settings, _start_logging, http=self._console, may_share=False)
         self._cluster = Worker("cluster", partial(_serve_cluster, process))
         multiprocessing.set_forkserver_preload(["microos._cli.preload"])
         super().__init__([self._cluster])

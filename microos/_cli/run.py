@@ -149,6 +149,8 @@ class ServiceProcess:
     front_end: str | None = None
     middleware: Sequence[str] = ()
     http: Address | None = None
+    may_share: bool = True
+    """Whether sibling processes may be workers that share the data directory."""
 
     def __call__(self, link: WorkerLink | None) -> int:
         self.start_logging()
@@ -184,7 +186,9 @@ class ServiceProcess:
             raise SettingsError([f"the service {duplicate!r} is listed twice; list it only once"])
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
-        open_node = opener(services, (), self.settings, middleware, None, False)
+        open_node = opener(
+            services, (), self.settings, middleware, None, False, may_share=self.may_share
+        )
         server = daemon.http_server(self.http)
         requests = StopRequests() if link is None else link.requests
         requests.callbacks.append(lambda: exit_soon() if requests.abort else None)

@@ -68,7 +68,9 @@ def _is_deployment_fault(error: MicroosError) -> bool:
     if type(error) is LimitError:
         return error.reason == "quota"  # A store or a disk is full, however small the request.
     return type(error) is RejectedError and (
-        error.reason in DEPLOYMENT_FAULTS or isinstance(error.__cause__, InvalidValueError)
+        error.reason in DEPLOYMENT_FAULTS
+        or "signature_mismatch" in error.facts
+        or isinstance(error.__cause__, InvalidValueError)
     )
 
 

@@ -508,7 +508,12 @@ class Endpoint(TypedContract):
         problem = message.removeprefix(f"{self.name}() ")
         return mark_as_request_error(
             RejectedError(
-                message, reason="bad_request", endpoint=self.name, path=path, problem=problem
+                message,
+                reason="bad_request",
+                endpoint=self.name,
+                path=path,
+                problem=problem,
+                signature_mismatch=True,
             )
         )
 

@@ -63,6 +63,7 @@ CASES: dict[str, tuple[Any, int]] = {
     "broken": (lambda node: node.call(take, "broken"), 502),
     "no_service": (lambda node: node.call(ABSENT, timeout=0.05), 503),
     "no_endpoint": (error_from_name("RejectedError", "secret", "unknown_endpoint"), 500),
+    "outdated": (lambda node: node.call(microos.remote("stock.take", returns=int), secret=1), 500),
     "mistyped": (read_mistyped, 500),
     "anonymous": (microos.UnauthorizedError("log in", reason="no_token"), 401),
     "forbidden": (microos.UnauthorizedError("not yours"), 403),

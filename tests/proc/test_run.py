@@ -199,6 +199,8 @@ def test_dev_reloads_and_keeps_its_data(project: Project) -> None:
     assert httpx.get(project.find(r"console: (\S+)")[0]).status_code == 200
     assert project.run("config set shop.limit 4711", "docs") == 0
     assert project.run("kv put carts ann 4712") == 0
+    # Otherwise, the cluster's node would take the other processes for its replacement, and wait.
+    assert not (project.path / ".microos/data/workers").exists()
 
     stock.write_text(code + "import atexit\natexit.register(print, 'exit handler')\n")
     eventually(has_reloaded, "the reload has finished")
