@@ -257,6 +257,43 @@ def test_a_full_quota_evicts_anonymous_results_and_then_rejects_tasks() -> None:
     run_cluster(scenario, 1, settings=settings, services=lambda _: [mailer([])])
 
 
+def test_a_topic_at_its_quota_holds_back_only_its_own_delayed_events() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.event.retention(quotas={"full": 1})
+        due = node._kernel.runtime.clock.wall() + 1.0
+        await node.event.topic("full").publish("late", at=due)
+        handle = await node.tasks.enqueue(send, 1, at=due)
+
+        assert await handle.result(timeout=3.0) == 2
+        await node.event.retention(quotas={"full": 0})
+        await cluster.sleep(6.0)
+        assert [event.value for event in await node.event.search("full")] == ["late"]
+
+    run_cluster(scenario, 1, services=lambda _: [mailer([])])
+
+
+def test_oversized_arguments_and_results_are_rejected_without_retries() -> None:
+    service = Service("mailer")
+
+    @service.task
+    async def double(data: bytes) -> bytes:
+        return 2 * data
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        with pytest.raises(LimitError, match="pass its key instead"):
+            await cluster[0].tasks.enqueue(double, bytes(limits.TASK_VALUE_MAX))
+        handle = await cluster[0].tasks.enqueue(double, bytes(limits.TASK_VALUE_MAX // 2))
+        with pytest.raises(LimitError, match="return its key instead"):
+            await handle.result(timeout=10.0)
+        status = await handle.status()
+        assert status.attempts == 1 and "signature" not in status.error
+
+    run_cluster(scenario, 1, services=lambda _: [service])
+
+
 def test_a_run_continues_the_trace_and_clients_neither_hold_nor_poll_for_tasks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -279,6 +279,12 @@ class TestSessions:
         ):
             assert play(SessionStore, start) == play(db.SessionStore, start)
 
+    def test_durable_sessions_are_in_a_durable_bucket(self, node: blocking.Node) -> None:
+        with override_settings(SESSION_MICROOS_DURABLE=True, SESSION_MICROOS_BUCKET="kept"):
+            SessionStore().create()
+
+        assert [*node.kv.bucket("kept", durable=True).scan()]
+
     def test_create_never_takes_over_a_session(self) -> None:
         first, second = SessionStore(), SessionStore()
         first["user"] = "ann"
