@@ -722,9 +722,12 @@ class GroupConsumer:
             )
         except MicroosError as error:
             # Log the event ID here, because the separately logged traceback doesn't include it.
-            id = effective_id(record, stored.position)
-            self._report_failure(record.topic, f"event {id}, attempt {delivery.attempt}: {error}")
+            subject = self._describe(record, stored.position)
+            self._report_failure(record.topic, f"{subject}, attempt {delivery.attempt}: {error}")
             return error
+
+    def _describe(self, record: EventRecord, position: int) -> str:
+        return f"event {effective_id(record, position)}"
 
     def _arguments(self, record: EventRecord, delivery: EventDelivery) -> tuple[bytes, int]:
         name = self.declared.name
@@ -744,11 +747,11 @@ class GroupConsumer:
     async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
         """Publish a dead letter, or return False if the partition's next owner must do so."""
         record = decode_record(letter.stored.record)
-        id = effective_id(record, letter.stored.position)
+        subject = self._describe(record, letter.stored.position)
         outcome = "skipped" if self._is_skipped(letter.stored) else "dead-lettered"
         self._report_failure(
             record.topic,
-            f"event {id} is being {outcome} after {letter.attempts} attempts: {letter.reason}",
+            f"{subject} is being {outcome} after {letter.attempts} attempts: {letter.reason}",
         )
         if record.topic.endswith(DEAD_LETTER_SUFFIX):
             return True  # It is already a dead letter.

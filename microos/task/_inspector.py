@@ -4,6 +4,7 @@ Only members hold the task state machine, so each read is a `MemberQuery`. Resul
 tasks that the caller may not read.
 """
 
+import dataclasses
 from heapq import nlargest
 from typing import Annotated, Literal, get_args
 
@@ -217,7 +218,8 @@ class TaskInspector:
             task = self._machine.get(id)
             if task and not task.is_event and matches(task.name, task.state):
                 status = self._store.status_of(id, task)
-                found.append(replace(status, error=status.error[:LISTED_ERROR_LENGTH]))
+                error = status.error[:LISTED_ERROR_LENGTH]
+                found.append(dataclasses.replace(status, error=error))
             if not number % SCAN_BATCH:
                 await trio.lowlevel.checkpoint()
         return found

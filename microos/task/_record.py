@@ -1,5 +1,6 @@
 """The application-facing and stored representations of a task."""
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
@@ -32,8 +33,12 @@ TaskName = Annotated[
 ]
 
 
-class TaskStatus(msgspec.Struct, frozen=True):
+@dataclass(frozen=True)
+class TaskStatus:
     """A snapshot of a task's progress, as returned by `TaskHandle.status`.
+
+    Don't instantiate this class yourself. It is a dataclass, so FastAPI and Flask can render it as
+    JSON.
 
     Example:
         >>> mailer = microos.Service("mailer")

@@ -7,6 +7,7 @@ lookup    ─▶ query, on this node or on a member, which can wait for the task
 from collections.abc import Sequence
 from contextvars import Context
 from copy import copy
+from dataclasses import replace
 from typing import Annotated
 
 import msgspec
@@ -17,6 +18,7 @@ from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.consensus.session import NodeSession
 from microos._cluster.kernel import Kernel
+from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import actor
 from microos.errors import MicroosError, RejectedError
 from microos.event._group_machine import GroupMachine
@@ -118,6 +120,7 @@ class TaskStore:
         kernel.telemetry.add_queues(self._batches.queues)
         if not kernel.settings.client:
             kernel.machines.register(self.machine, self._on_event, members_only=True)
+            kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
 
     async def submit(
         self,
@@ -158,12 +161,23 @@ class TaskStore:
     def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
         status = task.status(id)
         if status.state in ("queued", "retrying") and not self.has_workers(task.name):
-            return msgspec.structs.replace(status, error=no_worker_message(task.name))
+            return replace(status, error=no_worker_message(task.name))
         return status
 
     def wake(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+
+    def _tasks_at_risk(self) -> HandoverBacklog | None:
+        """Report the tasks that will be lost because the last nodes have no data directory."""
+        log = self.kernel.log
+        if not log.is_local or log.is_durable() or self.kernel.members.staying():
+            return None
+        count = sum(n for (_, state), n in self.machine.counts.items() if state not in FINISHED)
+        if not count:
+            return None
+        description = f"{count} unfinished task{'s' * (count > 1)}"
+        return HandoverBacklog(remaining=count, description=description, has_recipient=False)
 
     # Request handlers, which run on nodes with a Raft log replica.
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from math import inf
+from numbers import Real
 from typing import Any, Generic, ParamSpec, TypeVar, TypeVarTuple, overload
 
 import msgspec
@@ -145,6 +146,7 @@ class Tasks(Handle):
             ConflictError: If `id` belongs to a task with a different function.
             LimitError: If the arguments are too large, or `task.quota` is exhausted.
             UnauthorizedError: If the access policy denies `task.write/NAME`.
+            RejectedError: With reason `bad_request`, if an argument doesn't match its annotation.
             TypeError: If `task` is not a task, or the arguments don't match its signature.
             ValueError: If `id`, `delay` or `at` is invalid.
         """
@@ -195,6 +197,13 @@ class Tasks(Handle):
                 f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
                 f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
             )
+        if isinstance(contract, Endpoint):
+            # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
+            try:
+                contract.arguments(body)
+            except RejectedError as error:
+                # The original would blame the request that this process may be serving.
+                raise RejectedError(str(error), reason=error.reason, **error.facts) from None
         return await in_node(self._enqueue(contract, body, id, due, timeout))
 
     async def _enqueue(
@@ -285,10 +294,13 @@ class Tasks(Handle):
             raise TypeError("pass either `delay` or `at`, not both")
         at = None if at is None else to_unix_time("at", at)
         delay = None if delay is None else to_seconds(delay)
-        if at is not None:
-            require_seconds("at", at)
-        elif delay is not None:
-            require_seconds("delay", delay)
+        if not all(each is None or isinstance(each, Real) for each in (delay, at)):
+            given = f"{at=}" if delay is None else f"{delay=}"
+            raise TypeError(
+                "`delay` must be a number of seconds or a timedelta, and `at` a Unix time or an "
+                f"aware datetime, got {given}"
+            )
+        if delay is not None:
             at = 0.0 if delay <= 0 else self._clock.wall() + delay
         if at is not None and not at < TIME_MAX:
             raise ValueError(f"`delay` and `at` must be finite and in seconds, got {delay or at}")

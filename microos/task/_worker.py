@@ -89,6 +89,9 @@ class TaskWorker(GroupConsumer):
             response.body if isinstance(response, HandlerResponse) else response
         )
 
+    def _describe(self, record: EventRecord, position: int) -> str:
+        return f"task {record.key} ({super()._describe(record, position)})"
+
     def _span_fields(self, record: EventRecord, delivery: EventDelivery) -> dict[str, Any]:
         return {**super()._span_fields(record, delivery), "task": record.key}
 

@@ -120,11 +120,11 @@ class nodes:
             cluster._identities = await set_up_accounts(node, self._accounts, self._policy)
 
         for node in cluster:
-            yield _run_in(node, wait_discovered(handle_of(node), len(cluster), self._services))
+            yield run_in(node, wait_discovered(handle_of(node), len(cluster), self._services))
         if self._has_auth:
-            yield _run_in(cluster[0], set_up(handle_of(cluster[0])))
+            yield run_in(cluster[0], set_up(handle_of(cluster[0])))
             for node in cluster:
-                yield _run_in(node, catch_up(handle_of(node)))
+                yield run_in(node, catch_up(handle_of(node)))
 
     def __enter__(self) -> LocalCluster[blocking.Node]:
         cluster = LocalCluster[blocking.Node]()
@@ -163,7 +163,8 @@ class nodes:
         await self._aclose()
 
 
-def _run_in(node: Any, coroutine: Coroutine[Any, Any, None]) -> Any:
+def run_in(node: Any, coroutine: Coroutine[Any, Any, object]) -> Any:
+    """Run a coroutine in a node's event loop. The caller awaits the result, unless it blocked."""
     return coroutine if handle_of(node) is node else node._front_end.run(coroutine)
 
 

@@ -279,7 +279,7 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
 
     found = folder.run(f"pytest -q -p no:cacheprovider {' '.join(tests)} 2>&1 | tail -1")
 
-    assert re.match("7 passed", found), found
+    assert re.match("9 passed", found), found
 
 
 @pytest.mark.linux("loopback addresses other than 127.0.0.1")

@@ -202,13 +202,18 @@ async def retry(node: Node, id: TaskId, *, timeout: float) -> Acknowledged:
     return Acknowledged()
 
 
+def _next_tick(row: Any) -> str:
+    # Without the zone, the reader would take this for a time in the schedule's own time zone.
+    return "" if row["state"] == "removed" else local_time(row["next_tick"], "%Y-%m-%d %H:%M:%S %Z")
+
+
 @operation(
     "task.schedules",
     scope=READ,
     http="GET /schedules",
     show=table(
         "name expression timezone state next last missed overlapped",
-        next=lambda row: "" if row["state"] == "removed" else local_time(row["next_tick"]),
+        next=_next_tick,
         last=lambda row: row["last_state"],
     ),
 )

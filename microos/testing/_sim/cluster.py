@@ -216,7 +216,8 @@ class Cluster(AccountAccess):
         """Receive a node's diagnostic event. The checkers in microos's own tests override this."""
 
     def _fail_on_timeout(self, within: float) -> None:
-        self._sim.fail("liveness", "scenario", f"the scenario did not finish within {within:g} s")
+        problem = f"the scenario did not finish within {within:g} s of virtual time (see `timeout`)"
+        self._sim.fail("liveness", "scenario", problem)
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
