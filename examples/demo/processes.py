@@ -80,8 +80,9 @@ class Node(Process):
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            # A separate process group shields the node from Ctrl-C. The demo kills it instead.
-            process_group=0,
+            # A separate session shields the node from Ctrl-C; the demo kills it instead. Linux also
+            # divides the CPU by session, so on a busy machine the nodes don't share one portion.
+            start_new_session=True,
         )
 
     def kill(self) -> None:
