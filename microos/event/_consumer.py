@@ -239,6 +239,11 @@ class ConsumerCore:
             self._revoked[partition] = self._partitions[partition]
             self._revoked[partition].is_revoked = True
 
+    def would_stall(self, partition: int) -> bool:
+        """Return whether revoking a partition would hold back events that could start now."""
+        cursor = self._partitions.get(partition)
+        return cursor is not None and cursor.running > 0 and not self._ready
+
     def leave(self) -> None:
         """Revoke all partitions, and exclude running attempts from the committed attempt counts.
 

@@ -19,7 +19,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.codec import encode
+from microos._base.codec import DECODE_ERRORS, encode
 from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator
 from microos._cluster.kernel import Kernel
@@ -184,13 +184,14 @@ class Events(Handle):
         records: Sequence[EventRecord],
         timeout: float,
         *,
-        keeps_spans: bool = False,
+        is_relayed: bool = False,
     ) -> list[int]:
         """Append records in order, and return their positions.
 
         Args:
             topic: The label for traces and metrics. The records themselves may have other topics.
-            keeps_spans: Whether the records continue their own traces rather than the current one.
+            is_relayed: Whether the records come from other publishers. They continue their own
+                traces, and have already been authorized.
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
@@ -205,10 +206,10 @@ class Events(Handle):
             # queries for recent events.
             now = int(self._clock.wall() * 1e6)
             # They keep their span, whose trace contains the failed attempts.
-            keeps_spans |= topic.endswith(DEAD_LETTER_SUFFIX)
+            is_relayed |= topic.endswith(DEAD_LETTER_SUFFIX)
             records = [
                 msgspec.structs.replace(
-                    record, time=now, span=(keeps_spans and record.span) or packed
+                    record, time=now, span=(is_relayed and record.span) or packed
                 )
                 for record in records
             ]
@@ -229,8 +230,10 @@ class Events(Handle):
                     positions.append(position)
                     is_task = record.topic.startswith(TASK_PREFIX)
                     if i not in repeated and not (is_task or original_id(record)):
-                        payload = _message_payload(record)
-                        self._messages.forward_event(record.topic, payload, record.span)
+                        payload = _message_payload(record, is_relayed=is_relayed)
+                        self._messages.forward_event(
+                            record.topic, payload, record.span, is_relayed=is_relayed
+                        )
             ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
             span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
         return positions
@@ -1026,9 +1029,13 @@ def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
     return log
 
 
-def _message_payload(record: EventRecord) -> bytes:
+def _message_payload(record: EventRecord, *, is_relayed: bool) -> bytes:
     """Return the payload for transient subscribers, falling back to bytes if it is malformed."""
     try:
-        return packed_value(record)
-    except ValueError:
+        payload = packed_value(record)
+        if is_relayed:
+            # The payload is spliced into a batch, so anything but one value could forge a message.
+            msgspec.msgpack.decode(payload, type=msgspec.Raw)
+        return payload
+    except (ValueError, *DECODE_ERRORS):
         return encode(record.data)

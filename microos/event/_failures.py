@@ -387,6 +387,8 @@ class EventFailures:
         found = await self._load(group, patterns, found, {})
         require_read(self._access, [found.stored_topic] if found.topic else patterns)
         if not found.is_dead:
+            if group.startswith(TASK_PREFIX):  # Skipping the event cancels its task.
+                require_write(self._access, group)
             command = ResolveFailing(group, position, request.action, by)
             return bool((await self._execute(command, timeout)).accepted)
         if request.action == "dead-letter":

@@ -279,6 +279,8 @@ class GroupConsumer:
     """Drives a `ConsumerCore` for one durable handler on this node."""
 
     _declared_with = "Service.on"
+    _runs_long = False
+    """Whether handlers may run for so long that a partition shouldn't stand still for them."""
 
     def __init__(
         self, groups: ConsumerGroups, declared: DurableSubscription, subscriber: MessageSubscriber
@@ -543,7 +545,9 @@ class GroupConsumer:
         for number in [] if core.is_leaving else new:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
-            if must_leave or (number in owned and owned[number].next is not None):
+            is_moving = number in owned and owned[number].next is not None
+            # This is reconsidered after every commit, and so whenever a handler has finished.
+            if must_leave or (is_moving and not (self._runs_long and core.would_stall(number))):
                 core.revoke(number)
 
     async def _read(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
@@ -645,9 +649,9 @@ class GroupConsumer:
                 core.not_started(item.stored, self._clock.now())
                 self._changed.set()
             else:
-                now = self._clock.now()
-                core.failed(item.stored, str(error), now, permanent=self._is_permanent(error))
-                self._record_failure(item.stored, str(error))
+                now, reason = self._clock.now(), _shorten(str(error))
+                core.failed(item.stored, reason, now, permanent=self._is_permanent(error))
+                self._record_failure(item.stored, reason)
                 self._changed.set()  # The redelivery deadline may have changed.
         self._dispatch(core, session, nursery)
 
@@ -794,7 +798,7 @@ class GroupConsumer:
 
 
 def _shorten(error: str) -> str:
-    """Limit an error's size in bytes, so that a commit with many errors fits in a log entry."""
+    """Make an error valid UTF-8, and so short that a commit with many fits in a log entry."""
     return error.encode(errors="replace")[: limits.EVENT_STRING_LENGTH].decode(errors="ignore")
 
 

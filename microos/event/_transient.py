@@ -105,7 +105,7 @@ class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
     span: bytes = b""
     """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
     client_id: str = ""
-    """The untrusted client that published the message, set by the node that authorized it."""
+    """The sender, if a member has authorized the message: an untrusted client, or that member."""
 
 
 class Message(msgspec.Struct, Generic[T], frozen=True):
@@ -280,12 +280,17 @@ class MessageBus:
             return self._wait_for_room(full)
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
-    def forward_event(self, topic: str, value: bytes, span: bytes) -> None:
-        """Forward a durable event to transient subscribers, skipping any that are backlogged."""
+    def forward_event(self, topic: str, value: bytes, span: bytes, *, is_relayed: bool) -> None:
+        """Forward a durable event to transient subscribers, skipping any that are backlogged.
+
+        Args:
+            is_relayed: Whether the event was authorized earlier, for its original publisher.
+        """
+        client_id = self._kernel.node_id if is_relayed else ""
         for targets in self._find_targets(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
             if available:
-                self._send(topic, msgspec.Raw(value), available, span)
+                self._send(topic, msgspec.Raw(value), available, span, client_id)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
 
@@ -320,7 +325,12 @@ class MessageBus:
         return found
 
     def _send(
-        self, topic: str, value: msgspec.Raw, targets: Sequence[_SubscriptionTarget], span: bytes
+        self,
+        topic: str,
+        value: msgspec.Raw,
+        targets: Sequence[_SubscriptionTarget],
+        span: bytes,
+        client_id: str = "",
     ) -> _MessageOutbox:
         """Send a message to one of `targets`, and return the outbox of the chosen node."""
         target, others = targets[0], NO_TARGETS
@@ -330,7 +340,7 @@ class MessageBus:
         outbox = self._outboxes.get(target.node_id)
         if outbox is None:
             outbox = self._outboxes[target.node_id] = _MessageOutbox(target.node_id)
-        outbox.waiting.append((MessageEnvelope(topic, target.name, value, span), others))
+        outbox.waiting.append((MessageEnvelope(topic, target.name, value, span, client_id), others))
         outbox.count += 1
         outbox.size += len(value)
         if not outbox.calls or len(outbox.waiting) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
@@ -427,7 +437,9 @@ class MessageBus:
             self._kernel.runtime.counters["messages.lost"] += len(batch)
         for envelope, others in failed:
             if others:
-                self._send(envelope.topic, envelope.value, others, envelope.span)
+                self._send(
+                    envelope.topic, envelope.value, others, envelope.span, envelope.client_id
+                )
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
         if outbox.waiting:

@@ -139,8 +139,6 @@ class _Ticker:
             self._warn(missed, "no instance of the service could enqueue them in time")
         if verdict == "failed":
             self._warn(1, "the previous run hasn't finished")
-        elif verdict == "conflict":
-            self._warn(1, "another task already has the run's ID")
 
     def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
         """Return the tick to run, if any, and the number of ticks that won't be run."""

@@ -122,8 +122,12 @@ class ReportTask(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 TaskOperation = EnqueueTask | DelayEvent | CancelTask | RetryTask | ClaimTask | ReportTask
 
-Verdict = Literal["done", "ignored", "conflict", "full", "failed"]
-"""The outcome of an operation. A claim gets `failed` if only the task's dead letter is missing."""
+Verdict = Literal["done", "ignored", "conflict", "full", "failed", "expired"]
+"""The outcome of an operation.
+
+A claim gets `failed` if only the task's dead letter is missing, and `expired` if it is for a dead
+letter that has outlived its task.
+"""
 
 
 class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -254,7 +258,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._update(id, state="scheduled", time=0.0, session=0)
         try:
             if isinstance(command, TaskBatch):
-                return TaskVerdicts(tuple(self._apply(op, session) for op in command.operations))
+                return TaskVerdicts(tuple(self._apply_all(command.operations, session)))
             if isinstance(command, AdvanceSchedule):
                 return TaskVerdicts((self._advance_schedule(command),))
             self._advance(command)
@@ -262,6 +266,17 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         finally:
             events.append(TasksChanged(tuple(self._finished)))
             self._finished.clear()
+
+    def _apply_all(
+        self, operations: tuple[TaskOperation, ...], session: SessionId
+    ) -> Iterator[Verdict]:
+        is_full = False
+        for operation in operations:
+            # `publish_many` reports that a prefix was stored, so a small event must not slip in.
+            is_event = isinstance(operation, DelayEvent)
+            verdict = "full" if is_event and is_full else self._apply(operation, session)
+            is_full |= is_event and verdict == "full"
+            yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
         match operation:
@@ -273,10 +288,8 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return self._add(f"{event.topic}\0{event.id}", record)
         task = self.get(operation.id)
         if task is None or task.name != operation.name:
-            # A dead letter can outlive its task, and carries everything that is needed to run it.
-            return (
-                "done" if isinstance(operation, ClaimTask) and operation.is_redrive else "ignored"
-            )
+            is_redrive = isinstance(operation, ClaimTask) and operation.is_redrive
+            return "expired" if is_redrive else "ignored"
         match operation:
             case CancelTask(id, _, time):
                 if not task.is_cancellable:
@@ -395,22 +408,28 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
         verdict: Verdict = "done"
+        id = run.id if run else ""
         if run is not None:
+            # Anyone may choose a run's ID for another function, which must not suppress a tick.
+            while (other := self.get(id)) is not None and other.name != name:
+                self._serial += 1
+                id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._serial}"
             last = self.get(stored.last_run)
-            if command.spec.overlap == "skip" and last and last.state not in FINISHED:
+            is_running = last is not None and last.name == name and last.state not in FINISHED
+            if command.spec.overlap == "skip" and is_running:
                 verdict = "failed"
             else:
                 # The cursor prevents duplicates, so a full quota may evict the result.
                 task = TaskRecord(name, 0, run.arguments, run.span, command.cursor, 0.0, False)
-                verdict = self._add(run.id, task)
+                verdict = self._add(id, task)
             if verdict == "full":
                 return verdict
         self.schedules[name] = ScheduleRecord(
             command.spec,
             command.cursor,
             command.next_tick,
-            run.id if run and verdict == "done" else stored.last_run,
-            stored.missed + command.missed + (verdict == "conflict"),
+            id if run and verdict == "done" else stored.last_run,
+            stored.missed + command.missed,
             stored.overlapped + (verdict == "failed"),
         )
         return verdict

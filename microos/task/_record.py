@@ -21,6 +21,9 @@ FINISHED = ("succeeded", "failed", "cancelled")
 SERIAL = "microos.serial"
 """The metadata key under which a task's event carries `TaskRecord.serial`."""
 
+EARLIER_ATTEMPTS = "microos.earlier_attempts"
+"""The metadata key under which an event that replaces a lost one carries `TaskRecord.attempts`."""
+
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
 

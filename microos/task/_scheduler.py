@@ -24,7 +24,7 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._telemetry.span_recorder import INTERNAL
-from microos.errors import MicroosError, RejectedError
+from microos.errors import MicroosError, OverloadedError, RejectedError
 from microos.event._events import Events
 from microos.event._group_machine import GroupChanged
 from microos.event._record import EventRecord, decode_record, key_hash
@@ -32,7 +32,7 @@ from microos.event._store import in_batches
 from microos.event._topic import TASK_PREFIX
 from microos.raft.diagnostics import BecameLeader
 from microos.task._machine import AdvanceTasks, TaskMachine
-from microos.task._record import SERIAL, TaskRecord
+from microos.task._record import EARLIER_ATTEMPTS, SERIAL, TaskRecord
 from microos.task._store import TaskStore, no_worker_message
 
 TIMEOUT = 5.0
@@ -42,6 +42,9 @@ RETRY_BACKOFF = Backoff(0.1, 5.0)
 
 REJECTED_DELAY = 5.0
 """Seconds before the scheduler republishes events that were rejected, for example by a quota."""
+
+SHRINK_FACTOR = 8
+"""A rejected batch is followed by an attempt to publish this many times fewer events."""
 
 LINGER, LINGER_BELOW = 0.025, 64
 """If fewer tasks than this became due during a step, the next waits this many seconds for more.
@@ -187,21 +190,27 @@ class TaskScheduler:
         batch = next(in_batches(due, lambda each: (encode(each),)), [])
         published: list[tuple[str, int, int]] = []
         postponed: list[tuple[str, float]] = []
-        parts = [batch] if batch else []
+        parts, retry_at = [batch] if batch else [], self._clock.wall() + REJECTED_DELAY
         while parts:
             part = parts.pop()
             names = dict.fromkeys(task.name for _, task in part)
             records = [_event_of(id, task) for id, task in part]
             try:
                 positions = await self._events._append(
-                    TASK_PREFIX + "due", records, TIMEOUT, keeps_spans=True
+                    TASK_PREFIX + "due", records, TIMEOUT, is_relayed=True
                 )
-            except RejectedError as error:
+            except (RejectedError, OverloadedError) as error:
+                # Only delayed events have IDs, and so depend on room in the deduplication window.
+                if isinstance(error, OverloadedError) and not any(record.id for record in records):
+                    raise
                 if len(names) > 1:  # One topic's quota must not hold back the others.
                     parts += ([each for each in part if each[1].name == name] for name in names)
                 else:
                     self._warn("stalled", TasksStalled(str(error)))
-                    postponed += ((id, self._clock.wall() + REJECTED_DELAY) for id, _ in part)
+                    # The batch as a whole may be larger than the topic's quota will ever allow.
+                    kept = max(1, len(part) // SHRINK_FACTOR) if len(part) > 1 else 0
+                    postponed += ((id, retry_at) for id, _ in part[kept:])
+                    parts += [part[:kept]] if kept else []
                 continue
             for (id, task), position in zip(part, positions, strict=True):
                 published.append((id, task.serial, position))
@@ -243,6 +252,8 @@ def _event_of(id: str, task: TaskRecord) -> EventRecord:
         return decode_record(task.payload)
     # The event has no ID, because the deduplication window would limit the rate of tasks.
     metadata = {SERIAL: str(task.serial)}
+    if task.attempts:
+        metadata[EARLIER_ATTEMPTS] = str(task.attempts)
     return EventRecord(
         TASK_PREFIX + task.name, id, "", 0, "", task.payload, "", metadata, task.span
     )

@@ -28,7 +28,7 @@ from microos.event._transient import MessageSubscriber
 from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import HandlerResponse
 from microos.task._machine import ClaimTask, ReportTask, Verdict
-from microos.task._record import SERIAL
+from microos.task._record import EARLIER_ATTEMPTS, SERIAL
 from microos.task._store import TaskStore
 
 
@@ -36,6 +36,7 @@ class TaskWorker(GroupConsumer):
     """A consumer whose events deliver tasks."""
 
     _declared_with = "Service.task"
+    _runs_long = True
 
     def __init__(
         self,
@@ -56,12 +57,19 @@ class TaskWorker(GroupConsumer):
         is_redrive = FAILED_GROUP in record.metadata
         if is_redrive and record.metadata[FAILED_GROUP] != self.declared.group:
             return None  # This retried dead letter is addressed to another group.
-        claim = ClaimTask(record.key, name, _serial(record), position, delivery.attempt, is_redrive)
+        earlier = 0 if is_redrive else int(record.metadata.get(EARLIER_ATTEMPTS, 0))
+        attempt = earlier + delivery.attempt
+        claim = ClaimTask(record.key, name, _serial(record), position, attempt, is_redrive)
         verdict = await self._commit(claim, session)
         if verdict == "ignored":
             return None
         if verdict == "failed":
             return RejectedError(f"task {record.key!r} has already failed; see its status")
+        if verdict == "expired":
+            return RejectedError(
+                f"task {record.key!r} has expired, and may have succeeded or been cancelled since "
+                "it failed; enqueue it again if it should run, and skip this dead letter"
+            )
         if verdict is None or session.lost or self._leases.stopping.is_reached:
             self._queued.add(position)  # This doesn't count as an attempt.
             return UnavailableError(f"task {record.key!r} could not be started")
@@ -78,6 +86,8 @@ class TaskWorker(GroupConsumer):
                     "you retry it with a compatible function or cancel it",
                 )
             await self._report(delivery.stored, session, "retrying", _pack(error), is_held=is_held)
+            if attempt >= self.declared.attempts and position not in self._queued:
+                return RejectedError(str(error))  # The consumer only counts this event's attempts.
         return error
 
     def _arguments(self, record: EventRecord, delivery: EventDelivery) -> tuple[bytes, int]:

@@ -15,8 +15,11 @@ import microos
 from microos import LimitError, MicroosError, RejectedError, Service, Settings, UnavailableError
 from microos._admin.registry import AdminCaller, operations
 from microos._base import limits
+from microos._base.codec import encode
 from microos.errors import UnauthorizedError, UncertainError
+from microos.event._record import EventRecord
 from microos.settings import ShutdownSettings
+from microos.task._machine import DelayEvent
 from microos.task._scheduler import TaskResultsEvicted, TaskUnknown
 from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_untrusted_clients import join_client
@@ -397,3 +400,167 @@ def test_untrusted_workers_need_no_rule_and_hand_their_tasks_over_on_shutdown() 
         return [[], [Service("web")]][number] if number < 2 else [mailer(runs, 10.0, attempts=1)]
 
     run_cluster(scenario, 4, first=0, settings=SETTINGS, services=services)
+
+
+def test_a_long_task_does_not_stall_a_partition_that_is_moving_to_a_new_worker() -> None:
+    service = Service("mailer")
+
+    @service.task
+    async def wait(seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks, groups = cluster[0].tasks, cluster[0].event._consumer_groups.machine.groups
+        for _ in range(20):
+            await tasks.enqueue(wait, 20.0)
+        await cluster.sleep(1.0)
+        cluster.start(1, client=True)
+        await cluster.ready()
+        for handle in [await tasks.enqueue(wait, 0.0) for _ in range(40)]:
+            await handle.result(timeout=2.0)
+
+        partitions = groups["microos.task.mailer.wait"].partitions
+        assert any(each.next for each in partitions)
+        await cluster.wait_until(lambda: not any(each.next for each in partitions), within=25.0)
+
+    run_cluster(scenario, 2, first=1, seeds=1, services=lambda _: [service])
+
+
+def test_attempts_are_limited_even_if_the_event_expires_between_them() -> None:
+    service, runs = Service("mailer"), list[int]()
+
+    @service.task(attempts=7)
+    async def send(number: int) -> int:
+        runs.append(number)
+        raise ConnectionError
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].event.retention(seconds=10)
+        handle = await cluster[0].tasks.enqueue(send, 1)
+        for _ in range(20):
+            await cluster.sleep(4.0)
+            await cluster[0].event.topic("noise").publish(0)
+
+        status = await handle.status()
+        assert (status.state, status.attempts, len(runs)) == ("failed", 7, 7)
+        assert "ConnectionError" in status.error
+
+    run_cluster(scenario, 1, services=lambda _: [service])
+
+
+def test_a_stale_dead_letter_does_not_repeat_a_task_that_has_succeeded() -> None:
+    service, runs = Service("mailer"), list[int]()
+
+    @service.task
+    async def send(number: int) -> int:
+        runs.append(number)
+        if len(runs) == 1:
+            raise RejectedError("no such file: \udce9.pdf")  # As `os.listdir` decodes Latin-1.
+        return number
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        handle = await node.tasks.enqueue(send, 1)
+        with pytest.raises(RejectedError, match="no such file"):
+            await handle.result()
+        assert await handle.retry() and await handle.result() == 1
+        await cluster.sleep(4.0)
+
+        assert await node.event.retry(GROUP) == 1
+        await cluster.sleep(1.0)
+        (letter,) = await node.event.dead_letters(GROUP)
+        assert "has expired" in letter.error
+        assert runs == [1, 1]
+
+    settings = Settings.local(task={"result_ttl": 2.0})
+    run_cluster(scenario, 1, settings=settings, services=lambda _: [service])
+
+
+def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.event.retention(seconds=2, quotas={"reminder": 2500})
+        await node.event.topic("reminder").publish_many([bytes(1000)] * 3, delay=1.0)
+        for _ in range(10):
+            await cluster.sleep(1.0)
+            await node.event.topic("noise").publish(0)
+
+        assert len(node.tasks._store.machine) == 0
+
+    run_cluster(scenario, 1)
+
+
+def test_a_full_deduplication_window_does_not_hold_back_tasks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "EVENT_IDS_MAX", 0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].event.topic("reminder").publish(1, at=1.0)
+        assert await (await cluster[0].tasks.enqueue(send, 1)).result(timeout=2.0) == 2
+
+    run_cluster(scenario, 1, services=lambda _: [mailer([])])
+
+
+def test_a_delayed_event_is_forwarded_with_its_publishers_rights_and_no_others() -> None:
+    bank, received = Service("bank"), list[tuple[str, Any]]()
+
+    @bank.on("*")
+    async def on(value: Any, topic: str) -> None:
+        received.append((topic, value))
+
+    # This ends its own envelope, and starts one that swallows the rest of the batch.
+    rest = encode(b"s") + encode("") + encode(("news", "bank.on", 3, b"", ""))[:-2] + b"\x02"
+    forged = b"\x02\xc4\x00\xa0\x95" + encode(("payout", "bank.on", 1000, rest))[1 : -len(rest)]
+    events = [(b"\x01", b"s"), (forged, b"s"), (b"\x03", b"\xa2\xc2")]
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await cluster[0].auth.accounts.create("root", scopes=["microos:admin"])
+        policy = cluster[0].auth.policy
+        await policy.allow("event.write/news", scope="", source="web")
+        await policy.allow("event.read/*", scope="")
+        await policy.set_mode("enforce")
+        await join_client(cluster, 1, "web")
+        await join_client(cluster, 2, "bank")
+        await cluster.sleep(1.0)
+        records = [
+            EventRecord("news", "", f"e{number}", 0, "web", data, span=span)
+            for number, (data, span) in enumerate(events)
+        ]
+        delayed = [DelayEvent(encode(each), 1.0, False) for each in records]
+        await cluster[1].tasks._store.submit(delayed, 5.0)
+        await cluster.sleep(1.0)
+
+        assert received == [("news", 1), ("news", forged), ("news", 3)]
+
+    services = [[], [Service("web")], [bank]]
+    run_cluster(scenario, 3, first=0, settings=SETTINGS, services=services.__getitem__)
+
+
+def test_skipping_a_tasks_event_requires_the_right_to_cancel_the_task() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        node = cluster[0]
+        handle = await node.tasks.enqueue(send, 1)
+        await node.auth.accounts.create("root", scopes=["microos:admin"])
+        secret = await node.auth.accounts.create("ops", scopes=["microos:event:write"])
+        token = (await node.auth.issue("ops", secret)).access_token
+        await node.auth.policy.allow("task.read/*", scope="")
+        await node.auth.policy.allow("task.write/*", scope="microos:admin")
+        await node.auth.policy.set_mode("enforce")
+        await cluster.sleep(3.0)
+        (failing,) = await node.event.failing(GROUP)
+
+        caller = AdminCaller(node, node._kernel.runtime.clock, node._kernel.access, 5.0, token)
+        with pytest.raises(UnauthorizedError, match=r"task\.write/mailer\.send"):
+            await operations()["event.skip"].invoke(caller, {"group": GROUP, "id": failing.id})
+        assert (await handle.status()).state != "cancelled"
+
+    service = mailer([], 1.0, timeout=0.1)
+    run_cluster(scenario, 1, first=0, settings=SETTINGS, services=lambda _: [service])

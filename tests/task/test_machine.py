@@ -168,3 +168,27 @@ def test_the_number_of_schedules_is_limited(
     commands = [AdvanceSchedule(name, None, SPEC, 1.0, 60.0) for name in ("a.job", "b.job")]
 
     assert [*map(driver.execute, commands)] == ["done", "full"]
+
+
+def test_another_function_cannot_suppress_ticks_by_taking_their_ids(driver: Driver) -> None:
+    name, spec = "shop.report", ScheduleSpec("* * * * *", "UTC", "skip", 10.0)
+
+    def tick(cursor: float, id: str) -> str:
+        run = ScheduledRun(id, b"", b"")
+        return driver.execute(AdvanceSchedule(name, cursor - 1, spec, cursor, cursor + 1, run=run))
+
+    driver.execute(AdvanceSchedule(name, None, spec, 1.0, 2.0))
+    assert tick(2.0, "t") == "done"
+    last_run = driver.machine.schedules[name].last_run
+    assert driver.apply(CancelTask(last_run, name, 0.0)) == "done"
+    assert driver.apply(CancelTask("t", NAME, 0.0)) == "done"
+    driver.advance(2 * TTL)
+
+    assert driver.apply(EnqueueTask(last_run, NAME, b"", 0.0)) == "done"
+    assert tick(3.0, "next") == "done"
+
+
+def test_no_delayed_event_is_stored_after_one_that_did_not_fit(driver: Driver) -> None:
+    records = [EventRecord("reminder", "", str(size), 0, "", bytes(size)) for size in (QUOTA, 1)]
+    driver.execute(TaskBatch(tuple(DelayEvent(encode(each), 1.0, False) for each in records)))
+    assert len(driver.machine) == 1
