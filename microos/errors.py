@@ -164,7 +164,8 @@ class NoQuorumError(UnavailableError):
 class OverloadedError(UnavailableError):
     """This node or the callee is overloaded. Back off before you retry.
 
-    `reason` is `queue_full`, `pending`, `rate_limit` or `shed`.
+    `reason` is `queue_full`, `pending`, `rate_limit` or `shed`. If a keyed rate limit was exceeded,
+    `facts["rate_key"]` names what it is keyed by.
 
     Example:
         >>> recommend = microos.remote("offers.recommend", returns=list[str])

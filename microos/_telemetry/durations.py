@@ -3,7 +3,7 @@
 | `outcome` | The operation | Comparable HTTP status |
 |---|---|---|
 | `ok` | returned, however many retries or hedges that took | 2xx |
-| `rejected` | raised a `RejectedError`, including any subclass | 4xx |
+| `rejected` | raised a `RejectedError` or any subclass, or exceeded a keyed rate limit | 4xx |
 | `failed` | raised any other exception | 5xx |
 | `cancelled` | was abandoned by its caller, so it neither succeeded nor failed | none |
 
@@ -23,7 +23,7 @@ from microos._telemetry.distribution import Distribution
 from microos._telemetry.metric import OVERFLOW, Histogram, HistogramSeries
 from microos._telemetry.metric_registry import MetricFamily, Registry
 from microos._telemetry.span import CANCELLED
-from microos.errors import RejectedError
+from microos.errors import OverloadedError, RejectedError
 
 OK, REJECTED, FAILED = "ok", "rejected", "failed"
 
@@ -58,12 +58,19 @@ _BufferKey = str | Labels | _ErrorKey
 """Successful operations are buffered under their name alone, which is the cheapest to look up."""
 
 
+def is_callers_fault(error: BaseException) -> bool:
+    """Return whether `error` says something about the request, rather than about the service."""
+    return isinstance(error, RejectedError) or (
+        isinstance(error, OverloadedError) and "rate_key" in error.facts
+    )
+
+
 def outcome_of(error: BaseException) -> str:
     """Return the outcome of an operation that raised `error`."""
     error = unwrap_group(error)
     if not isinstance(error, Exception):
         return CANCELLED
-    return REJECTED if isinstance(error, RejectedError) else FAILED
+    return REJECTED if is_callers_fault(error) else FAILED
 
 
 class SpanDurations(Histogram):

@@ -37,7 +37,7 @@ import msgspec
 from microos._base import limits
 from microos._base.exceptions import redact_pydantic_input, unwrap_group
 from microos._base.types import RandomSource
-from microos._telemetry.durations import SERVER_ERROR, SpanDurations
+from microos._telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
 from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import CANCELLED, Span, SpanEvent
 from microos._telemetry.trace_context import (
@@ -51,7 +51,7 @@ from microos._telemetry.trace_context import (
     propagated_headers,
     unpack_headers,
 )
-from microos.errors import RejectedError, RemoteError
+from microos.errors import RemoteError
 from microos.settings import TraceSettings
 
 PRIMITIVE_TYPES = {int, float, bool, type(None)}
@@ -325,7 +325,7 @@ def _is_client_error(error: BaseException) -> bool:
     if type(error).__module__.startswith(("fastapi.", "starlette.", "werkzeug.")):
         status = getattr(error, "status_code", None) or getattr(error, "code", None)
         return isinstance(status, int) and status < SERVER_ERROR
-    return isinstance(error, RejectedError)
+    return is_callers_fault(error)
 
 
 def _is_rejection(error: str, *, is_failure: bool) -> bool:

@@ -31,6 +31,16 @@ Y2K = 946_684_800
 CATCH_UP_MIN = 10.0
 """Even an ordinary failover can delay a tick by this many seconds."""
 
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+"""The abbreviations from crontab(5), which cronsim doesn't know."""
+
 
 class CronSchedule:
     """The validated options of `Service.cron`."""
@@ -60,6 +70,7 @@ class CronSchedule:
                 f"{service}: a cron expression may have {limits.CRON_EXPRESSION_LENGTH} "
                 "characters; use ranges and steps to shorten it"
             )
+        expression = NICKNAMES.get(expression, expression)
         try:
             CronExpression(expression, timezone)
         except ValueError as error:

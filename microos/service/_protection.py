@@ -212,14 +212,15 @@ class RateLimiter:
         if wait > 1e-9 and not (limit.wait and now + wait < deadline):
             per = limit.key.removeprefix("@") if isinstance(limit.key, str) else "key"
             scope = "" if limit.key is None else f" for each {per}"
-            raise mark_as_request_error(
-                OverloadedError(
-                    f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per "
-                    f"second{scope}; retry in {wait:.3f} s",
-                    reason="rate_limit",
-                    retry_after=wait,
-                )
+            error = OverloadedError(
+                f"rate limit exceeded: {self._endpoint} allows {limit.rate:g} calls per "
+                f"second{scope}; retry in {wait:.3f} s",
+                reason="rate_limit",
+                retry_after=wait,
             )
+            if limit.key is not None:
+                error.facts["rate_key"] = per
+            raise mark_as_request_error(error)
         self._due[key] = due + interval
         return now + wait if wait > 1e-9 else None
 

@@ -572,7 +572,7 @@ class Service:
 
         Args:
             expression: A crontab(5) expression, `MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK`,
-                optionally preceded by a field for the second.
+                optionally preceded by a field for the second, or a nickname such as `@daily`.
             timezone: The IANA name of the expression's time zone. Defaults to `"UTC"`. A fixed time
                 of day runs once even if daylight saving time skips or repeats it.
             overlap: What to do with a tick while the previous run is unfinished: `"skip"` it, which

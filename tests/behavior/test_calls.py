@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 import microos
 from microos import ConflictError, NoMemberError, RejectedError, Service, UncertainError, blocking
-from tests.behavior.app import App
+from tests.behavior.app import PATIENCE, App
 
 
 class Order(BaseModel):
@@ -108,8 +108,7 @@ async def test_a_keyed_rate_limit_applies_to_each_key_separately(app: App) -> No
     @shop.rpc(rate=0.001, rate_key=lambda order: order.item)
     async def place(note: str, order: Order) -> None: ...
 
-    await app.open(shop)
-    node = await app.open()
+    server, node = await app.open(shop), await app.open()
 
     await node.call(place, "a", Order(item="book"))
     await node.call(place, "a", Order(item="pen"))
@@ -118,6 +117,10 @@ async def test_a_keyed_rate_limit_applies_to_each_key_separately(app: App) -> No
 
     assert caught.value.reason == "rate_limit"
     assert 0 < cast(float, caught.value.facts["retry_after"]) <= 1000
+    # One user must not be able to make the service look unhealthy.
+    for kind in ("rpc", "handler"):
+        name = f"microos_{kind}_duration_seconds"
+        assert (await server.metrics.cluster(name, timeout=PATIENCE, outcome="rejected")).value == 1
 
 
 async def test_a_def_handler_uses_its_node_from_a_worker_thread(app: App) -> None:

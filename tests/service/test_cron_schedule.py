@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from microos.service._cron_schedule import CronExpression
+from microos.service._cron_schedule import CronExpression, CronSchedule
 
 TRANSITIONS = [
     ("Europe/Berlin", "2025-03-30T01:00Z"),
@@ -98,3 +98,7 @@ def test_the_last_tick_is_found_after_an_outage_of_years() -> None:
 def test_an_invalid_schedule_is_explained(expression: str, timezone: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         CronExpression(expression, timezone)
+
+
+def test_a_nickname_is_expanded() -> None:
+    assert CronSchedule("shop", "@weekly", "UTC", "skip", 60.0).expression == "0 0 * * 0"
