@@ -716,7 +716,7 @@ class MonitorSettings(Section, frozen=True, kw_only=True):
     """The median fsync latency, in seconds, above which a disk is reported as slow."""
 
     consumer_delay: _Seconds = 20.0
-    """Seconds that an event may remain unhandled before its consumer group is reported."""
+    """Seconds that an event or a due task may wait before its backlog is reported."""
 
 
 class Settings(Section, frozen=True, kw_only=True):

@@ -98,6 +98,17 @@ groups:
           description: These events stay unhandled until you retry or skip them.
           runbook: docs/operations.md#unresolved-dead-letters
 
+      - alert: MicroosFailedTasks
+        expr: max by (job, subject) (microos_health_findings{check="failed_tasks"}) > 0
+        for: 15s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: Tasks of {{ $labels.subject }} have failed.
+          description: They won't run again unless you retry them.
+          runbook: docs/operations.md#failed-tasks
+
       - alert: MicroosLockStuck
         expr: max by (job, subject) (microos_health_findings{check="lock_held"}) > 0
         for: 1m
@@ -130,7 +141,8 @@ groups:
         expr: |
           max by (job, check, subject) (microos_health_findings) > 0
           and on (job, check, subject) last_over_time(microos_health_findings{
-            level="warning", check!~"crash_loop|slow_instance|failing_events|dead_letters|lock_held"
+            level="warning",
+            check!~"crash_loop|slow_instance|failing_events|dead_letters|failed_tasks|lock_held"
           }[3m])
         for: 10m
         keep_firing_for: 30s

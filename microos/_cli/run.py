@@ -309,6 +309,10 @@ class _WorkerPool(Supervisor):
         fields: dict[str, Any] = {"worker": worker.name, "reason": describe_exit(code)}
         if worker.main in self._known_to_start:
             log_node_event(record("warning", "worker.exited", fields | {"delay": worker.restart()}))
+            if not worker.is_ready:
+                # It announced no service, so only a sibling can tell the cluster about the failure.
+                for sibling in [each for each in self.workers if each.is_ready][:1]:
+                    sibling.send(record("error", "worker.failed_to_start", fields))
         else:
             log_node_event(record("error", "worker.failed_to_start", fields))
             self.exit_code = max(code, 1)

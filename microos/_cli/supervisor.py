@@ -33,6 +33,8 @@ from typing import Any, Literal
 
 from microos._base.backoff import Backoff
 from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
+from microos._telemetry.log_record import LogRecord
+from microos.log._output import log_node_event
 
 RESTART_BACKOFF = Backoff(0.5, 30.0)
 """The delay before a restart, which resets once a worker has run for as long as the maximum."""
@@ -73,6 +75,8 @@ class WorkerLink:
                         os.kill(os.getpid(), signal.SIGTERM)
                     case "abort":
                         self.requests.add(signal.SIGTERM, aborts=True)
+                    case LogRecord() as event:
+                        log_node_event(event, emit=False)
         os.kill(os.getpid(), signal.SIGTERM)
         self.on_orphaned()
 
@@ -125,7 +129,7 @@ class Worker:
     start_at: float = 0.0
     kill_at: float = inf
 
-    def send(self, command: str) -> None:
+    def send(self, command: str | LogRecord) -> None:
         if self.control is not None:
             with suppress(OSError):  # The worker has just exited.
                 self.control.send(command)

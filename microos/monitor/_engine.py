@@ -34,6 +34,7 @@ from microos.monitor._recent_calls import WINDOW_MAX
 from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
 from microos.monitor._service_rules import SERVICE_RULES
 from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
+from microos.monitor._task_rules import TASK_RULES
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,
@@ -41,6 +42,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *NODE_RULES,
     *SERVICE_RULES,
     *EVENT_RULES,
+    *TASK_RULES,
     check_locks,
     *RISK_RULES,
 )
@@ -75,6 +77,7 @@ TRANSIENT_CHECKS = (
     "few_voters",
     "voter_placement",
     "consumer_lag",
+    "task_backlog",
     "slow_instance",
 )
 TRANSIENT_TIME = 15.0

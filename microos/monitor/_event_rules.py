@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from microos.event._delegated import GroupInfo
 from microos.event._events import LAG_MAX
+from microos.event._topic import TASK_PREFIX
 from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
@@ -30,7 +31,7 @@ def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
-        if group.dead_letters:
+        if group.dead_letters and not group.name.startswith(TASK_PREFIX):
             yield Finding(
                 "dead_letters",
                 "warning",
@@ -44,6 +45,8 @@ def _check_dead_letters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
+        if group.name.startswith(TASK_PREFIX):
+            continue
         if group.lag and not group.consumers:
             yield Finding(
                 "consumer_lag",
@@ -58,7 +61,7 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         # Events that are being retried have a finding of their own, and would be the oldest.
         elif group.stuck:
             continue
-        elif group.oldest and _is_falling_behind(group, snapshot):
+        elif group.oldest and is_falling_behind(group, snapshot):
             yield Finding(
                 "consumer_lag",
                 "warning",
@@ -73,7 +76,7 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
 
 
-def _is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
+def is_falling_behind(group: GroupInfo, snapshot: ClusterSnapshot) -> bool:
     """Judge by age and trend, because the size of a harmless lag depends on the throughput."""
     age = snapshot.time - group.oldest
     if age < snapshot.thresholds.consumer_delay:

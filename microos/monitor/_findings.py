@@ -10,7 +10,7 @@ LISTED_NAMES_MAX = 5
 
 Level = Literal["critical", "warning"]
 
-SubjectKind = Literal["cluster", "node", "service", "group", "lock"]
+SubjectKind = Literal["cluster", "node", "service", "group", "task", "lock"]
 
 
 class FindingLink(msgspec.Struct, frozen=True):
@@ -42,7 +42,9 @@ class Finding(msgspec.Struct, frozen=True):
     level: Level
     """`critical` if something is broken, or if one more failure could block writes or lose data."""
     kind: SubjectKind
-    """What `subject` names: a `node`, a `service`, a consumer `group`, a `lock`, or `cluster`."""
+    """What `subject` names: a `node`, a `service`, a consumer `group`, a `task` function, a `lock`,
+    or `cluster`.
+    """
     subject: str
     """The name of the affected thing, or an empty string for the cluster as a whole."""
     problem: str
@@ -67,6 +69,7 @@ def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
         "node": FindingLink("Node", f"#/nodes/{name}"),
         "service": FindingLink("Service", f"#/services/{name}"),
         "group": FindingLink("Consumer group", f"#/events/groups/{name}"),
+        "task": FindingLink("Tasks", f"#/tasks?name={name}"),
         "lock": FindingLink("Locks", "#/locks"),
     }[kind]
 

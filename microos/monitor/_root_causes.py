@@ -4,7 +4,7 @@
 |---|---|
 | `no_leader` | `node_down`, `under_replicated`, `replacement_paused` |
 | `node_down` | `under_replicated`, `quorum_at_risk` |
-| `service_down` | `error_rate`, `no_instance`, `consumer_lag`, a `node_down` that is a warning |
+| `service_down` | `error_rate`, `no_instance`, `consumer_lag`, `task_backlog`, a minor `node_down` |
 | a process that has stopped | `network_path` |
 
 A finding is only omitted while its cause is reported, or is known to have just ended.
@@ -16,6 +16,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from microos.event._topic import TASK_PREFIX
 from microos.monitor._findings import Finding, format_names
 from microos.monitor._reachability import without_targets
 from microos.monitor._recent_calls import WINDOW_MIN
@@ -69,8 +70,9 @@ def fold_consequences(findings: list[Finding], snapshot: ClusterSnapshot) -> Ite
     services = {each.subject for each in findings if each.check == "service_down"}
     hosts = {each.name: each.last_node for each in snapshot.outages if each.name in services}
     dead = [each.subject for each in findings if each.check == "node_down"]
-    explained = {("consumer_lag", g.name) for g in snapshot.groups if g.service in services}
-    explained -= {("consumer_lag", g.name) for g in snapshot.groups if g.consumers}
+    idle = [g.name for g in snapshot.groups if g.service in services and not g.consumers]
+    explained = {("consumer_lag", name) for name in idle}
+    explained |= {("task_backlog", name.removeprefix(TASK_PREFIX)) for name in idle}
     if any(node.owns_keys and node.name in dead for node in snapshot.nodes):
         explained.add(("under_replicated", ""))
     if not set(dead).isdisjoint(snapshot.own.voters):

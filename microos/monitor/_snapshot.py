@@ -2,7 +2,7 @@
 
     local replicas of the member table, the ring and the log ─┐
     every node's report and recent calls ─────────────────────┼─▶ ClusterSnapshot
-    consumer groups, durable buckets ─────────────────────────┘
+    consumer groups, tasks, durable buckets ──────────────────┘
 
 All remote reads run concurrently under one deadline, so a hung node or a lost quorum delays a
 snapshot by that much and no more. Whatever couldn't be read is recorded, never left out silently.
@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -29,6 +30,7 @@ from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError
 from microos.event._delegated import GroupInfo
 from microos.event._events import Events
+from microos.event._topic import TASK_PREFIX
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._durable import DurableUsage
 from microos.kv._kv import Kv
@@ -44,6 +46,7 @@ from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
+from microos.task._inspector import TaskInspector, TaskReading
 
 RECENT_WINDOW = 600.0
 """How far back to look for crashed instances, in seconds."""
@@ -62,6 +65,7 @@ class HealthSources(Protocol):
     """The features of a `Node` that a snapshot is read from."""
 
     _kernel: Kernel
+    _task_inspector: TaskInspector
     auth: Auth
     discovery: Discovery
     event: Events
@@ -111,6 +115,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether automatic replacement is paused because too many replica owners failed at once."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
+    """The lag of a task function's group counts its waiting tasks rather than its events."""
+    tasks: TaskReading = TaskReading(0.0)
     unknown: dict[str, str] = {}
     """The error for each part of the snapshot that couldn't be read, keyed by its description."""
     has_tokens: bool = False
@@ -186,16 +192,24 @@ async def take_snapshot(
         with trio.CancelScope(shield=True):  # A hung node may have used up the time.
             fields["calls"] = await kernel.runtime.work(lambda: recent_calls(history))
 
-    async def read_groups() -> None:
+    async def current_groups() -> tuple[GroupInfo, ...]:
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
-        groups = fields["groups"] = tuple(await node.event._all_groups())
+        groups, tasks = await node.event._all_groups(), TaskReading(0.0)
+        fields["groups"] = _with_task_backlogs(groups, tasks)
+        if kernel.log.has_leader:
+            tasks = fields["tasks"] = await node._task_inspector.summarize(timeout)
+        fields["groups"] = found = _with_task_backlogs(groups, tasks)
+        return found
+
+    async def read_groups() -> None:
+        groups = await current_groups()
         overdue = started_at - kernel.settings.monitor.consumer_delay
         if earlier is not None:
             fields["earlier_groups"] = earlier.time, earlier.groups
         elif any(group.lag and group.oldest < overdue for group in groups):
             fields["earlier_groups"] = clock.wall(), groups
             await clock.sleep_until(clock.now() + timeout / 2)
-            fields["groups"] = tuple(await node.event._all_groups())
+            await current_groups()
 
     async def read_durable() -> None:
         if kernel.log.has_leader:
@@ -216,7 +230,7 @@ async def take_snapshot(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read, "the nodes", read_nodes)
         nursery.start_soon(read, "recent calls", read_calls)
-        nursery.start_soon(read, "the consumer groups", read_groups)
+        nursery.start_soon(read, "the consumer groups and tasks", read_groups)
         nursery.start_soon(read, "the durable buckets", read_durable)
         nursery.start_soon(read, "the health checks", read_checks)
 
@@ -266,6 +280,22 @@ async def take_snapshot(
         outages=outages,
         **fields,
     )
+
+
+def _with_task_backlogs(groups: list[GroupInfo], tasks: TaskReading) -> tuple[GroupInfo, ...]:
+    """Make waiting tasks the lag of their function's group, even if that doesn't exist yet."""
+    found = {
+        each.name: replace(each, lag=0) if each.name.startswith(TASK_PREFIX) else each
+        for each in groups
+    }
+    for each in tasks.counts:
+        if since := tasks.waiting_since.get(each.name):
+            name, service = TASK_PREFIX + each.name, each.name.rpartition(".")[0]
+            group = found.get(name) or GroupInfo(name, (name,), (), 0, 0, service=service)
+            # A task that an operator has retried was due long ago, but its event is new.
+            oldest = max(since, group.oldest)
+            found[name] = replace(group, lag=each.queued + each.retrying, oldest=oldest)
+    return tuple(found.values())
 
 
 def _node_snapshot(

@@ -1,11 +1,13 @@
-"""Reads tasks and schedules for admin operations, cluster metrics and `_cron.py`.
+"""Reads tasks and schedules for admin operations, health rules, cluster metrics and `_cron.py`.
 
 Only members hold the task state machine, so each read is a `MemberQuery`. Results leave out the
 tasks that the caller may not read.
 """
 
 import dataclasses
+from functools import partial
 from heapq import nlargest
+from itertools import islice
 from typing import Annotated, Literal, get_args
 
 import msgspec
@@ -31,6 +33,9 @@ SCAN_BATCH = 1000
 """The number of records that a listing examines before it lets other tasks run."""
 
 LISTED_ERROR_LENGTH = 200
+
+POSTPONED_HORIZON = 10.0
+"""Seconds within which the scheduler retries every task that it has postponed."""
 
 
 class TaskCounts(msgspec.Struct):
@@ -101,6 +106,13 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     quota: int = 0
     tasks: list[TaskStatus] = []
     record: TaskRecord | None = None
+    evictable_size: int = 0
+    held: dict[str, int] = {}
+    """For each function, the number of tasks that failed because its signature had changed."""
+    waiting_since: dict[str, float] = {}
+    """For each function, the Unix time at which its oldest queued or retrying task became due."""
+    postponed: list[str] = []
+    """The functions and topics whose due events were rejected by the event store."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
@@ -164,10 +176,14 @@ class TaskInspector:
         access = self.kernel.access
         if reading.record is not None:
             access.require("task.read", reading.record.name)
+        may_see = partial(access.may_see, "task.read")
         return replace(
             reading,
-            counts=[each for each in reading.counts if access.may_see("task.read", each.name)],
-            schedules=[s for s in reading.schedules if access.may_see("task.read", s.name)],
+            held={name: count for name, count in reading.held.items() if may_see(name)},
+            waiting_since={name: at for name, at in reading.waiting_since.items() if may_see(name)},
+            postponed=[name for name in reading.postponed if may_see(name)],
+            counts=[each for each in reading.counts if may_see(each.name)],
+            schedules=[s for s in reading.schedules if may_see(s.name)],
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -194,8 +210,18 @@ class TaskInspector:
             for name, stored in sorted(machine.schedules.items())
             if not stored.has_expired(now)
         ]
+        counts, soon = self._count(), islice(machine.due(now + POSTPONED_HORIZON), SCAN_BATCH)
+        oldest = filter(None, (machine.oldest_awaiting(each.name) for each in counts))
         return TaskReading(
-            now, counts=self._count(), schedules=schedules, size=machine.size, quota=machine.quota
+            now,
+            counts=counts,
+            schedules=schedules,
+            size=machine.size,
+            quota=machine.quota,
+            evictable_size=machine.evictable_size,
+            held={each.name: held for each in counts if (held := machine.held[each.name])},
+            waiting_since={task.name: max(task.due, task.enqueued) for task in oldest},
+            postponed=sorted({task.name for _, task in soon if task.time > task.due}),
         )
 
     def _count(self) -> list[TaskCounts]:

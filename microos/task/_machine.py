@@ -198,6 +198,10 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """The number of finished tasks that were removed early, to make room."""
         self.size = 0
         """The number of bytes that count against the quota."""
+        self.evictable_size = 0
+        """The part of `size` that a full quota frees by evicting finished tasks."""
+        self.held: Counter[str] = Counter()
+        """The number of tasks by name that are kept because their arguments were rejected."""
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by name and state, excluding delayed events."""
         self.schedules = dict(state.schedules)
@@ -474,6 +478,10 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._running[id] = task.session
         elif (index := self._index_of(task)) is not None:
             index.add(_entry(id, task))
+            if index is self._evictable:
+                self.evictable_size += _cost(id, data)
+        else:
+            self.held[task.name] += 1
 
     def _remove_from_indexes(self, id: str, task: TaskRecord, data: bytes) -> None:
         self.size -= _cost(id, data)
@@ -487,6 +495,12 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             index.remove(_entry(id, task))
             if not index and index is self._delivering.get(task.name):
                 del self._delivering[task.name]
+            elif index is self._evictable:
+                self.evictable_size -= _cost(id, data)
+        else:
+            self.held[task.name] -= 1
+            if not self.held[task.name]:
+                del self.held[task.name]
 
     def _index_of(self, task: TaskRecord) -> Any:
         if task.state == "scheduled":
@@ -534,6 +548,11 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def awaited_names(self) -> list[str]:
         """Return the names of the tasks whose events have yet to be handled."""
         return sorted(self._delivering)
+
+    def oldest_awaiting(self, name: str) -> TaskRecord | None:
+        """Return the queued or retrying task that was published first."""
+        index = self._delivering.get(name)
+        return self.get(_id_of(index[0])) if index else None
 
     def awaiting_delivery(self, name: str, until: int) -> Iterator[tuple[str, int]]:
         """Yield the IDs and positions of the queued and retrying tasks, up to a position."""

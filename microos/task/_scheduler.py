@@ -15,6 +15,7 @@ workers have a backlog, and schedules them again.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from math import inf
 
@@ -105,6 +106,8 @@ class TaskScheduler:
         self._audit_at = inf
         """When to look for lost events next, on the node's clock."""
         self._is_new_leader = False
+        self._unclaimed: set[str] = set()
+        """The functions with due tasks but no workers, whose service may merely be starting."""
         self._warned_at: dict[object, float] = {}
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         kernel.telemetry.subscribe(GroupChanged, self._on_group_changed)
@@ -215,9 +218,16 @@ class TaskScheduler:
             for (id, task), position in zip(part, positions, strict=True):
                 published.append((id, task.serial, position))
         for name in dict.fromkeys(task.name for _, task in batch if not task.is_event):
-            if not self._store.has_workers(name):
-                self._warn(name, TaskUnknown(name, no_worker_message(name)))
+            if not (self._store.has_workers(name) or name in self._unclaimed):
+                self._unclaimed.add(name)
+                at = self._clock.now() + self._kernel.settings.monitor.consumer_delay
+                self._clock.call_at(at, partial(self._warn_if_unknown, name))
         return published, postponed
+
+    def _warn_if_unknown(self, name: str) -> None:
+        self._unclaimed.remove(name)
+        if self._machine.oldest_awaiting(name) and not self._store.has_workers(name):
+            self._warn(name, TaskUnknown(name, no_worker_message(name)))
 
     async def _find_lost(self) -> list[tuple[str, int]]:
         """Return some of the tasks whose events are gone, or that their group has read past."""

@@ -141,6 +141,7 @@ def test_tasks_outlive_their_events_and_results_expire() -> None:
             await node.event.topic("noise").publish(0)
         assert await node.event.search(GROUP) == []
         assert "unknown task 'mailer.send'" in (await now.status()).error
+        await cluster.sleep(15.0)
         assert sum(isinstance(note.what, TaskUnknown) for note in cluster.notes) == 1
         assert await cancelled.cancel()
 

@@ -6,6 +6,7 @@ import fcntl
 import logging
 import sys
 from collections.abc import Iterator
+from multiprocessing import Pipe
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from microos._cli.dev import _needs_reload
 from microos._cli.run import _WorkerPool
 from microos._cli.supervisor import Worker
+from microos.monitor._symptoms import REPORTED_EVENTS
 from tests.cli import terminal
 
 
@@ -86,6 +88,20 @@ def test_only_a_worker_like_one_that_has_started_is_restarted(failing: int, exit
     pool.on_exit(pool.workers[failing], 3)
 
     assert (pool.is_stopping, pool.exit_code) == (bool(exit_code), exit_code)
+
+
+def test_a_sibling_reports_a_worker_that_fails_to_restart() -> None:
+    healthy, failing = (Worker(name, len) for name in "12")  # type: ignore[arg-type]
+    pool = _WorkerPool([healthy, failing])
+    healthy.control, received = Pipe()
+    with healthy.control, received:
+        pool.on_report(healthy, "opened", "")
+        healthy.is_ready = True
+
+        pool.on_exit(failing, 1)
+
+        assert received.poll()
+        assert received.recv().event in REPORTED_EVENTS
 
 
 def test_dev_reloads_when_a_package_is_moved_into_place(tmp_path: Path) -> None:

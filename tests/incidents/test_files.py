@@ -1,4 +1,4 @@
-"""The files in `deploy/`, checked without a cluster. `test_incidents.py` runs them against one."""
+"""The files in `deploy/`, checked in isolation. `test_incidents.py` runs them on real processes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 import yaml
 
+from microos.metrics._prometheus import render_cluster
 from tests.incidents.prometheus import DEPLOY, dashboard, dashboard_queries
 from tests.servers.programs import program
+from tests.sim.scenario import Cluster, run_cluster
 
 ALERTS = DEPLOY / "prometheus/alerts.yml"
 
@@ -33,6 +35,25 @@ def test_each_alert_has_a_severity_a_summary_and_a_runbook() -> None:
         assert rule["labels"]["severity"] in ("critical", "warning")
         assert rule["annotations"]["summary"]
         assert anchor in [heading.lower().replace(" ", "-") for heading in headings]
+
+
+@pytest.mark.sim
+def test_the_rules_use_only_metrics_and_checks_that_exist() -> None:
+    expressions = " ".join(rule["expr"] for rule in rules())
+    sources = "".join(
+        path.read_text("utf-8") for path in DEPLOY.parent.glob("microos/monitor/_*_rules.py")
+    )
+    checks = "|".join(re.findall(r'check(?:=|!~)"([^"]+)"', expressions)).split("|")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        exported = render_cluster(await cluster[0].metrics._scrape("scrape", 1.0))
+
+        used = set(re.findall(r"\bmicroos_\w+", expressions))
+        assert used <= set(re.findall(r"(?m)^# TYPE (\w+)", exported))
+
+    run_cluster(scenario, 1)
+    assert set(checks) <= set(re.findall(r'\bFinding\(\s*"(\w+)"', sources))
 
 
 def test_the_dashboard_defines_the_variables_that_it_uses() -> None:
@@ -76,6 +97,7 @@ def test_each_lasting_problem_fires_exactly_one_alert(tmp_path: Path) -> None:
             "WarningFinding",
         ),
         case({FINDING % ("crash_loop", "warning"): "1x20"}, "CrashLoop"),
+        case({FINDING % ("failed_tasks", "warning"): "1x20"}, "FailedTasks"),
         case({FINDING % ("lock_held", "warning"): "1x20"}, "LockStuck"),
         case({FINDING % ("from_a_later_release", "critical"): "1x20"}, "CriticalFinding"),
         case({'microos_events_expired_total{group="mailer"}': "0x10 3x10"}, "EventsExpired"),

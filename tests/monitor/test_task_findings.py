@@ -1,0 +1,126 @@
+"""The health rules notice what goes wrong with tasks, and nothing else."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+
+import microos
+from microos import LimitError, Service, Settings
+from microos._node.node import Node
+from microos.task._scheduler import TaskUnknown
+from tests.acceptance.test_tasks import GROUP, mailer, on_machine, send
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = pytest.mark.sim
+
+
+async def found(node: Node) -> list[str]:
+    """Return the findings, except for those about the simulated machines, whose clocks differ."""
+    findings = await node.monitor.findings(probe=True)
+    return [f"{each.check} {each.subject}".strip() for each in findings if each.kind != "node"]
+
+
+def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.tasks.enqueue(send, 1)
+        await cluster.sleep(5.0)
+        assert await found(node) == []
+        cluster.start(3, client=True)
+        await cluster.sleep(25.0)
+        assert await found(node) == []
+        assert not any(isinstance(note.what, TaskUnknown) for note in cluster.notes)
+
+        queued = await node.tasks.enqueue(send, 2)
+        unknown = await node.tasks.enqueue(microos.remote("mailer.old", returns=int))
+        await cluster.sleep(25.0)
+        backlogs = ["task_backlog mailer.send", "task_backlog mailer.old"]
+        assert await found(node) == await found(cluster[3]) == backlogs
+        assert sum(isinstance(note.what, TaskUnknown) for note in cluster.notes) == 1
+
+        assert await queued.cancel()
+        assert await unknown.cancel()
+        assert await found(node) == []
+
+    run_cluster(scenario, 4, first=3, services=on_machine(3, [mailer([], 500.0, concurrency=1)]))
+
+
+def test_a_failed_task_is_reported_until_it_has_been_dealt_with() -> None:
+    service, errors = Service("mailer"), [KeyError(), KeyError()]
+
+    @service.task(attempts=1)
+    async def send() -> None:
+        await trio.lowlevel.checkpoint()
+        if errors:
+            raise errors.pop()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node, stub = cluster[0], microos.remote("mailer.send", returns=int)
+
+        async def assert_reported() -> None:
+            await cluster.sleep(2.0)
+            assert await found(node) == ["failed_tasks mailer.send"]
+
+        await node.tasks.enqueue(send, id="failed")
+        await assert_reported()
+        await node.event.discard(GROUP)
+        assert await found(node) == []
+
+        await node.tasks.get("failed").retry()
+        await assert_reported()
+        await node.tasks.get("failed").retry()
+        assert await found(node) == []
+
+        held = await node.tasks.enqueue(stub, "an argument too many")
+        await assert_reported()
+        await node.event.discard(GROUP)
+        await assert_reported()
+        await held.cancel()
+        assert await found(node) == []
+
+    run_cluster(scenario, 3, services=on_machine(0, [service]))
+
+
+def test_a_full_quota_and_the_schedule_that_it_stops_are_reported() -> None:
+    service = Service("mailer")
+
+    @service.task
+    async def echo(text: str) -> str:
+        return text
+
+    @service.cron("* * * * *")
+    async def digest() -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        for _ in range(12):
+            await (await node.tasks.enqueue(echo, "x" * 100_000)).result()
+        assert await found(node) == []  # These results can be evicted.
+
+        for size in 100_000, 10_000, 1000, 0:
+            with suppress(LimitError):
+                while True:
+                    await node.tasks.enqueue(echo, "x" * size, delay=3600)
+        await cluster.sleep(125.0)
+        assert await found(node) == ["task_quota", "schedule_overdue mailer.digest"]
+
+    settings = Settings.local(task={"quota": 1 << 20})
+    run_cluster(scenario, 3, services=on_machine(0, [service]), settings=settings)
+
+
+def test_tasks_that_cannot_be_published_are_reported() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.event.retention(quotas={"mail": 1})
+        await node.event.topic("mail").publish("x" * 1000, delay=1.0)
+        await cluster.sleep(3.0)
+        assert await found(node) == ["tasks_stalled"]
+
+    run_cluster(scenario, 3)
