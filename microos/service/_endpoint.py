@@ -45,7 +45,7 @@ class SentArguments(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=Tr
     positional: list[msgspec.Raw] = msgspec.field(default=[], name="p")
     keywords: dict[str, msgspec.Raw] = msgspec.field(default={}, name="k")
     options: tuple[str, ...] = msgspec.field(default=(), name="o")
-    """The keywords that a caller without a signature took for call options."""
+    """The keywords that a caller without a signature treated as call options."""
 
 
 _split_arguments = msgspec.msgpack.Decoder(list[msgspec.Raw] | SentArguments).decode
@@ -450,9 +450,9 @@ class Endpoint(TypedContract):
             index = self._indexes[name]
             if index >= len(positional) and not self.parameters[index].is_positional_only:
                 raise self._mismatch(
-                    f"{self.name}() has a parameter {name!r}, but the caller took that keyword for "
-                    "an option because its stub declares no parameters; use with_options() to keep "
-                    "options and arguments apart",
+                    f"{self.name}() has a parameter {name!r}, but the caller treated that keyword "
+                    "as an option because its stub declares no parameters; use with_options() to "
+                    "keep options and arguments apart",
                     f"$.{name}",
                 )
         try:

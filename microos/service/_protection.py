@@ -183,9 +183,7 @@ class RateLimiter:
         """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
-            turn = self.turn(self._clock.now(), call.deadline)
-            if turn is not None:
-                await self._clock.sleep_until(turn)
+            await self.admit(None, call.deadline)
             return await handler(call)
 
         return limited
@@ -253,7 +251,6 @@ class ConcurrencyLimiter:
 
     def protect(self, handler: Handler) -> Handler:
         """Wrap a handler so that calls above the concurrency limit are shed."""
-
         return lambda call: self.run(call, handler)
 
     def check(self, call: IncomingCall) -> None:

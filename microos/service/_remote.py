@@ -66,7 +66,7 @@ def call_options(
 def take_options(
     contract: TypedContract, count: int, keywords: dict[str, Any], names: frozenset[str]
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Remove the options from `keywords`, except for those that a parameter is waiting for.
+    """Remove the options from `keywords`, except those that name an unbound parameter.
 
     Args:
         count: The number of positional arguments.
@@ -128,7 +128,7 @@ class Caller(Handle):
         Args:
             callee: A handler declared with `Service.rpc`, or a stub from `microos.remote`.
             arguments: The handler's positional arguments.
-            keywords: The handler's keyword arguments. None of them is taken for an option.
+            keywords: The handler's keyword arguments. None of them is treated as an option.
         """
         return self._start(contract_of(callee), arguments, keywords, self._options, ())
 

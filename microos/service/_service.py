@@ -14,8 +14,8 @@
     @payments.leader_task
     async def settle() -> None: ...
 
-Each decorator returns the original function, so tests can call it directly. An RPC handler's
-`Endpoint`, such as `payments.charge`, is stored as an attribute of the function.
+Each decorator except `lifespan` returns the original function, so tests can call it directly. An
+RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute of the function.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class _TaskEndpoint(Endpoint):
 
 
 class Service:
-    """A named group of RPC endpoints, message handlers, health checks and leader tasks.
+    """A named group of RPC endpoints, message handlers, tasks, health checks and lifespan hooks.
 
     Declare handlers with the service's decorators, then pass the service to `open`. Every node that
     is opened with the service hosts one instance of it.
@@ -507,8 +507,8 @@ class Service:
     ) -> Any:
         """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
 
-        The task is named `service.function`, and `node.tasks.enqueue` has one instance of the
-        service run it. It runs at least once, even across crashes, so make it idempotent.
+        The task is named `service.function`, and you pass the function to `node.tasks.enqueue`. An
+        instance of the service runs it at least once, even across crashes, so make it idempotent.
 
         Args:
             function: A function with annotated parameters and an annotated result. `def` functions
@@ -808,7 +808,6 @@ class Service:
             5
             closing
         """
-
         name = f"{self.name}.{getattr(function, '__name__', function)}"
         if not (isgeneratorfunction(function) or isasyncgenfunction(function)):
             raise TypeError(

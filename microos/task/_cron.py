@@ -137,7 +137,7 @@ class _Ticker:
             )
         if missed and verdict != "ignored":
             self._warn(missed, "no instance of the service could enqueue them in time")
-        if verdict == "failed":
+        if verdict == "overlapped":
             self._warn(1, "the previous run hasn't finished")
 
     def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:

@@ -122,7 +122,7 @@ class ReportTask(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 TaskOperation = EnqueueTask | DelayEvent | CancelTask | RetryTask | ClaimTask | ReportTask
 
-Verdict = Literal["done", "ignored", "conflict", "full", "failed", "expired"]
+Verdict = Literal["done", "ignored", "conflict", "full", "failed", "expired", "overlapped"]
 """The outcome of an operation.
 
 A claim gets `failed` if only the task's dead letter is missing, and `expired` if it is for a dead
@@ -400,7 +400,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._store(_id_of(entry), None)
 
     def _advance_schedule(self, command: AdvanceSchedule) -> Verdict:
-        """Move a schedule's cursor. The verdict is `failed` if its run would have overlapped."""
+        """Move a schedule's cursor, and enqueue its run if there is one."""
         name, run, stored = command.name, command.run, self.schedules.get(command.name)
         if command.expected_cursor != (stored and stored.cursor):
             return "ignored"
@@ -421,7 +421,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             last = self.get(stored.last_run)
             is_running = last is not None and last.name == name and last.state not in FINISHED
             if command.spec.overlap == "skip" and is_running:
-                verdict = "failed"
+                verdict = "overlapped"
             else:
                 # The cursor prevents duplicates, so a full quota may evict the result.
                 task = TaskRecord(name, 0, run.arguments, run.span, command.cursor, 0.0, False)
@@ -434,7 +434,7 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             command.next_tick,
             id if run and verdict == "done" else stored.last_run,
             stored.missed + command.missed,
-            stored.overlapped + (verdict == "failed"),
+            stored.overlapped + (verdict == "overlapped"),
         )
         return verdict
 

@@ -344,7 +344,7 @@ class TaskEnqueuer(Handle):
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
             arguments: The function's positional arguments.
-            keywords: The function's keyword arguments. None of them is taken for an option.
+            keywords: The function's keyword arguments. None of them is treated as an option.
         """
         contract = _contract_of(task)
         return await self._enqueue(contract, contract.encode_call(arguments, keywords))

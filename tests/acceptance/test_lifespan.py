@@ -9,6 +9,7 @@ import trio
 
 from microos import Service, Settings, UnavailableError, current_node
 from microos._base.codec import encode
+from microos._base.types import NodeId
 from microos._node.lifespans import SHUTDOWN_TIMEOUT_MIN, LifespanFailed
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -50,7 +51,7 @@ def test_no_handler_runs_before_the_hooks_have_yielded() -> None:
         deadline = node._kernel.runtime.clock.now() + 1.0
         # This bypasses discovery, like a caller that remembers the node's previous run.
         with pytest.raises(UnavailableError, match="its instance is starting"):
-            await node._kernel.calls.attempt(node.id, "shop.query", encode(()), deadline)
+            await node._kernel.calls.attempt(NodeId(node.id), "shop.query", encode(()), deadline)
         yield "connected"
 
     @shop.rpc
