@@ -233,16 +233,17 @@ class ConsumerCore:
             progress.crashes,
         )
 
-    def revoke(self, partition: int) -> None:
-        """Stop delivering events from a partition, and release it once it is idle."""
-        if partition in self._partitions:
-            self._revoked[partition] = self._partitions[partition]
-            self._revoked[partition].is_revoked = True
+    def revoke(self, partition: int, *, may_stall: bool = True) -> None:
+        """Stop delivering events from a partition, and release it once it is idle.
 
-    def would_stall(self, partition: int) -> bool:
-        """Return whether revoking a partition would hold back events that could start now."""
+        Args:
+            may_stall: If false, do nothing while the partition is busy and events start without
+                queueing, because its events would then wait for a running handler needlessly.
+        """
         cursor = self._partitions.get(partition)
-        return cursor is not None and cursor.running > 0 and not self._ready
+        if cursor is not None and (may_stall or self._ready or not cursor.running):
+            self._revoked[partition] = cursor
+            cursor.is_revoked = True
 
     def leave(self) -> None:
         """Revoke all partitions, and exclude running attempts from the committed attempt counts.

@@ -545,10 +545,9 @@ class GroupConsumer:
         for number in [] if core.is_leaving else new:
             core.assign(owned[number].progress, end)
         for number in core.partitions:
-            is_moving = number in owned and owned[number].next is not None
-            # This is reconsidered after every commit, and so whenever a handler has finished.
-            if must_leave or (is_moving and not (self._runs_long and core.would_stall(number))):
-                core.revoke(number)
+            if must_leave or (number in owned and owned[number].next is not None):
+                # This is repeated after every commit, and so whenever a handler has finished.
+                core.revoke(number, may_stall=must_leave or not self._runs_long)
 
     async def _read(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
         give_up_at = inf

@@ -16,6 +16,7 @@ schedule at different times must agree on its ticks.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterator
 from functools import partial
 from typing import Literal
@@ -130,12 +131,10 @@ class CronExpression:
 
     def last_tick(self, after: float, until: float) -> float | None:
         """Return the last of `ticks(after, until)` without enumerating a long interval."""
-        window = 1.0
-        while True:
-            tick = max(self.ticks(max(after, until - window), until), default=None)
-            if tick is not None or until - window <= after:
-                return tick
-            window *= 2
+        seconds = range(math.floor(after), math.floor(until) + 1)
+        # The last tick is the first second after which there is no tick in the interval.
+        index = bisect_right(seconds, until, key=self.next_tick)
+        return float(seconds[index]) if index else None
 
     def _search(self, after: float, start: LocalTime, fold: int) -> float:
         for local in self._matches_after(start):

@@ -81,6 +81,8 @@ def test_the_last_tick_is_found_after_an_outage_of_years() -> None:
     now = unix("2026-01-01T12:00:07Z")
 
     assert CronExpression("*/5 * * * * *", "UTC").last_tick(0, now) == now - 2
+    december = CronExpression("* * * * 12 *", "UTC")
+    assert december.last_tick(0, now + 60 * 86400) == unix("2025-12-31T23:59:59Z")
 
 
 @pytest.mark.parametrize(
