@@ -4,7 +4,7 @@
 |---|---|
 | `no_leader` | `node_down`, `under_replicated`, `replacement_paused` |
 | `node_down` | `under_replicated`, `quorum_at_risk` |
-| `service_down` | `error_rate`, `no_instance`, `consumer_lag`, `task_backlog`, a minor `node_down` |
+| `service_down` | `error_rate`, `no_instance`, backlogs, a `node_down` that is a warning |
 | a process that has stopped | `network_path` |
 
 A finding is only omitted while its cause is reported, or is known to have just ended.

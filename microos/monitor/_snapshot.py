@@ -197,7 +197,7 @@ async def take_snapshot(
         groups, tasks = await node.event._all_groups(), TaskReading(0.0)
         fields["groups"] = _with_task_backlogs(groups, tasks)
         if kernel.log.has_leader:
-            tasks = fields["tasks"] = await node._task_inspector.summarize(timeout)
+            tasks = fields["tasks"] = await node._task_inspector.summarize_all(timeout)
         fields["groups"] = found = _with_task_backlogs(groups, tasks)
         return found
 

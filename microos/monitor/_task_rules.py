@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from microos._base import limits
 from microos.event._topic import TASK_PREFIX
 from microos.monitor._event_rules import is_falling_behind
-from microos.monitor._findings import Finding, format_names, pluralize
+from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 
 QUOTA_WARNING, QUOTA_CRITICAL = 0.9, 0.99
@@ -106,6 +106,7 @@ def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             f"{quota / limits.MIB:.3g} MiB, beyond which enqueuing fails",
             "add workers, cancel waiting tasks, or raise `task.quota` or lower `task.result_ttl` "
             "on the voters",
+            links=(FindingLink("Tasks", "#/tasks"),),
         )
 
 

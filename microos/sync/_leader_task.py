@@ -31,7 +31,7 @@ from microos._base.types import FencingToken
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import Activity
 from microos._telemetry.log_record import safe_str
-from microos.errors import MicroosError
+from microos.errors import MicroosError, UnauthorizedError
 
 if TYPE_CHECKING:
     from microos.sync._lock import Lease, Sync
@@ -84,6 +84,15 @@ class LeaderTaskEnded(msgspec.Struct, frozen=True):
     traceback: str
 
 
+class ElectionDenied(msgspec.Struct, frozen=True):
+    """The access policy keeps this node from running a leader task or a cron schedule."""
+
+    _logged_as = ("error", "election_denied")
+
+    task: str
+    reason: str
+
+
 class LeaderTasks:
     """Runs the elections for this node's leader tasks, and starts each task when elected."""
 
@@ -110,10 +119,10 @@ class LeaderTasks:
         restarts = 0
         while True:
             started_at, reason, trace = self._clock.now(), "the function returned", ""
-            activity = Activity()
+            activity, was_elected = Activity(), False
             try:
                 async with self._sync.leader(task.election) as lease:
-                    started_at = self._clock.now()
+                    started_at, was_elected = self._clock.now(), True
                     self._observe("sync", LeaderTaskStarted(task.election, lease.token))
                     self._leases[lease] = None
                     try:
@@ -125,6 +134,8 @@ class LeaderTasks:
             except Exception as error:
                 cause = unwrap_group(error)
                 reason = f"{type(cause).__name__}: {safe_str(cause)}"[: limits.HANDLER_ERROR_LENGTH]
+                if isinstance(cause, UnauthorizedError) and not was_elected:
+                    self._observe("sync", ElectionDenied(task.election, str(cause)))
                 if not isinstance(cause, MicroosError):
                     trace = "".join(format_exception(error))[-limits.TRACEBACK_LENGTH :]
             if self._stopping.is_reached and not trace:

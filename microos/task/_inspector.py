@@ -149,6 +149,10 @@ class TaskInspector:
     async def summarize(self, timeout: float) -> TaskReading:
         return await self._ask(SummarizeTasks(), timeout)
 
+    async def summarize_all(self, timeout: float) -> TaskReading:
+        """Summarize for monitoring, where leaving out unreadable tasks would hide problems."""
+        return await self._queries.query(SummarizeTasks(), self._clock.now() + timeout)
+
     async def search(
         self, name: str, state: TaskState | None, limit: int, timeout: float
     ) -> list[TaskStatus]:
@@ -189,7 +193,7 @@ class TaskInspector:
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
         if not self.kernel.log.has_leader:  # Don't make the scrape wait for the timeout.
             raise NoQuorumError("tasks cannot be counted because the cluster has no leader")
-        return _metrics(await self._queries.query(SummarizeTasks(), self._clock.now() + timeout))
+        return _metrics(await self.summarize_all(timeout))
 
     # Request handlers, which run on nodes with a Raft log replica.
 

@@ -10,8 +10,11 @@ import trio
 import microos
 from microos import LimitError, Service, Settings
 from microos._node.node import Node
+from microos.sync._leader_task import ElectionDenied
 from microos.task._scheduler import TaskUnknown
+from tests.acceptance.test_admission import SETTINGS, form_cluster
 from tests.acceptance.test_tasks import GROUP, mailer, on_machine, send
+from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -124,3 +127,29 @@ def test_tasks_that_cannot_be_published_are_reported() -> None:
         assert await found(node) == ["tasks_stalled"]
 
     run_cluster(scenario, 3)
+
+
+def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -> None:
+    reports = Service("reports")
+
+    @reports.cron("* * * * *")
+    async def digest() -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        node = cluster[0]
+        await node.tasks.enqueue(send, 1)
+        await node.auth.accounts.create("root", scopes=["microos:admin"])
+        await node.auth.policy.allow("lock.write/unrelated")
+        await node.auth.policy.allow("task.read/unrelated")
+        await node.auth.policy.set_mode("enforce")
+        await join_client(cluster, 1, "reports")
+        await cluster.sleep(25.0)
+
+        problems = {each.check: each.problem for each in await node._health.findings(1, probe=True)}
+
+        assert "mailer.send" in problems["task_backlog"]
+        denials = [note.what for note in cluster.notes if isinstance(note.what, ElectionDenied)]
+        assert "lock.write/reports.digest" in denials[0].reason
+
+    run_cluster(scenario, 2, first=0, settings=SETTINGS, services=on_machine(1, [reports]))

@@ -73,6 +73,7 @@ class AlertCounts(Struct):
     services: int
     nodes: int
     events: int
+    tasks: int
     locks: int
 
 
@@ -117,7 +118,12 @@ async def summarize(node: Node) -> ClusterSummary:
         else ConsoleUser(None, []),
         nodes=nodes,
         alerts=AlertCounts(
-            len(findings), kinds["service"], kinds["node"], kinds["group"], kinds["lock"]
+            len(findings),
+            kinds["service"],
+            kinds["node"],
+            kinds["group"],
+            kinds["task"],
+            kinds["lock"],
         ),
         health=levels,
     )

@@ -69,7 +69,13 @@ function Logo({ nodes = [] }) {
   `;
 }
 
-const SUBJECT_KINDS = { services: "service", nodes: "node", events: "group", locks: "lock" };
+const SUBJECT_KINDS = {
+  services: "service",
+  nodes: "node",
+  events: "group",
+  tasks: "task",
+  locks: "lock",
+};
 
 function ViewLink({ id, label, current }) {
   const cluster = useCluster();
