@@ -194,7 +194,7 @@ def test_statistics_list_every_queue_with_bound_policy_and_drops() -> None:
         assert "bootstrap.inbox" in early
         assert {name.partition(".")[0] for name in queues} == {
             "calls", "config", "consensus", "control", "discovery", "event", "gossip", "kv",
-            "links", "portal", "snapshots", "sync",
+            "links", "portal", "snapshots", "sync", "task",
         }  # fmt: skip
         assert queues["config.watches"].size == 1
         assert queues["discovery.watches"].bound == 1
