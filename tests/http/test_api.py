@@ -127,10 +127,14 @@ def test_responses_match_the_documented_schema(
             document = client.get("/microos/api/v1/openapi.json").json()
             unchecked = {path for path in document["paths"] if "get" in document["paths"][path]}
 
-            def get(path: str, *, is_local: bool = False) -> Any:
+            def complete_response(path: str) -> Any:
                 response = client.get(f"/microos/api/v1{path}")
                 assert response.status_code == 200, response.text
-                found = response.json()
+                return not response.json()["meta"]["missing"] and response.json()
+
+            def get(path: str, *, is_local: bool = False) -> Any:
+                # On a busy machine, a node can miss the deadline for its part of the response.
+                found = eventually(lambda: complete_response(path), f"all nodes respond to {path}")
                 unchecked.discard(validate(document, path, found))
                 meta = found["meta"]
                 assert (meta["coordinator"], meta["nodes"], meta["missing"]) == ("shop-1", 2, [])
