@@ -64,8 +64,16 @@ class DerivedTimeouts(Struct, frozen=True):
 
     @property
     def renewal_retry(self) -> float:
-        """The time before an unacknowledged renewal is retried."""
+        """The time before an unacknowledged renewal is first retried."""
         return self.election / 4
+
+    def renewal_backoff(self, overdue: float, left: float) -> float:
+        """Return the time before a renewal is retried, given its delay and the remaining lease.
+
+        The interval doubles, so that retries don't swamp a slow leader, but it shrinks again as the
+        lease runs out.
+        """
+        return max(self.renewal_retry, min(overdue, left / 8))
 
     def renewal_interval(self, ttl: float) -> float:
         """Return the time between renewals of a session.

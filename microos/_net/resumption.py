@@ -14,7 +14,8 @@ beside the silent one, and the two ends compare their byte counts:
 Each end keeps what it has sent until the peer acknowledges it, and the receiver skips whatever it
 already has. Replacing a connection thus never loses, repeats or reorders a frame, and the layers
 above don't notice it. Because a false alarm only costs a handshake, the timeouts can be much
-shorter than the shortest lease. Links and data connections both work this way.
+shorter than the shortest lease. They grow if the peer is consistently slow, because handshakes add
+to its load. Links and data connections both work this way.
 
 Silence alone never closes a connection. It is only given up if
 
@@ -300,6 +301,8 @@ class ConnectionWatchdog:
         """The offset of the outstanding probe."""
         self._opened_at = self._probed_at = self._clock.now()
         self._round_trip = 0.0
+        self._sustained_round_trip = 0.0
+        """The shorter of the last two round trips, which a single pause doesn't affect."""
         self._attempts = 0
         self._attempted_at = -inf
         self._dial_at = inf
@@ -327,7 +330,9 @@ class ConnectionWatchdog:
         """Return whether a probe is outstanding, after taking note of any acknowledgment."""
         if self._awaited is not None and self._replay.acknowledged > self._awaited:
             if self._switched_at < self._probed_at:  # Otherwise, it includes the outage.
-                self._round_trip = self._replay.acknowledged_at - self._probed_at
+                sample = self._replay.acknowledged_at - self._probed_at
+                self._sustained_round_trip = min(sample, self._round_trip)
+                self._round_trip = sample
             self._awaited = None
             self._schedule_dial(inf)
         return self._awaited is not None
@@ -340,9 +345,9 @@ class ConnectionWatchdog:
         """
         timeouts = self._links.timeouts
         least = timeouts.urgent_probe if urgent else timeouts.routine_probe
-        wait = min(max(least, 2 * self._round_trip), 4 * least)
+        wait = max(min(max(least, 2 * self._round_trip), 4 * least), self._patience())
         if self.is_waiting():
-            at = max(self._probed_at + wait, self._attempted_at + 8 * least)
+            at = max(self._probed_at + wait, self._attempted_at + max(8 * least, wait))
             if at < self._dial_at and not self._is_dialing:
                 self._schedule_dial(at)
         elif self in self._watchdogs.all:
@@ -350,6 +355,10 @@ class ConnectionWatchdog:
             self._attempts, self._attempted_at, self.has_written = 0, -inf, False
             self._schedule_dial(self._probed_at + wait)
             self.connection.send_probe()
+
+    def _patience(self) -> float:
+        """Return the shortest wait before a dial, which only matters if the peer is slow."""
+        return min(4 * self._sustained_round_trip, PROBE_WAIT)
 
     def check(self, now: float, *, was_paused: bool) -> None:
         """Probe a connection that was used or has been idle, and give up an unreachable host."""
@@ -403,7 +412,8 @@ class ConnectionWatchdog:
             connection.avoid()
         self._attempts, self._attempted_at = self._attempts + 1, self._clock.now()
         backoff = Backoff(self._links.timeouts.urgent_probe, PROBE_WAIT)
-        self._schedule_dial(self._attempted_at + backoff.delay(self._attempts))
+        delay = max(backoff.delay(self._attempts), self._patience())
+        self._schedule_dial(self._attempted_at + delay)
 
     async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
         """Ask the peer whether to continue on a new connection, and act on its verdict."""

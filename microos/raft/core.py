@@ -311,10 +311,11 @@ class Raft:
 
         Once the read index has been applied, the local state reflects every write that was
         acknowledged before this call. The result appears in `RaftEffects.reads` or
-        `RaftEffects.dropped` within the election timeout.
+        `RaftEffects.dropped` within the election timeout. A read that was dropped because the
+        leader was slow to respond may still appear in `RaftEffects.reads` later.
 
         Args:
-            context: A number that is unique among this member's outstanding reads.
+            context: A number that identifies the read. Only retries of that read may reuse it.
             now: This member's clock, in seconds.
         """
         self._now = max(self._now, now)

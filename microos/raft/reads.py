@@ -40,6 +40,9 @@ A round costs two messages per member. Without this backpressure, reads that tim
 overloaded cluster are retried in ever more rounds, until nothing commits anymore.
 """
 
+OVERDUE_MAX = 1024
+"""How many expired requests are remembered, so that a slow leader's response isn't wasted."""
+
 
 class LinearizableRead(NamedTuple):
     """A read request. `requester` is None if the read originated on this member."""
@@ -66,6 +69,8 @@ class ReadIndexQueue:
         self._echoed: dict[NodeId, int] = {}
         self._number = nonce
         self._forwarded: dict[int, tuple[int, float]] = {}
+        self._overdue: dict[int, int] = {}
+        """The context of each expired request, by request number."""
 
     def __len__(self) -> int:
         return len(self._waiting) + self._reads_in_rounds + len(self._forwarded)
@@ -126,7 +131,7 @@ class ReadIndexQueue:
     def resolve(self, number: int) -> int | None:
         """Remove the request `number` and return its context, or None if it is unknown."""
         asked = self._forwarded.pop(number, None)
-        return None if asked is None else asked[0]
+        return self._overdue.pop(number, None) if asked is None else asked[0]
 
     @property
     def oldest(self) -> float | None:
@@ -134,7 +139,7 @@ class ReadIndexQueue:
         return next(iter(self._forwarded.values()))[1] if self._forwarded else None
 
     def expire(self, now: float, timeout: float) -> list[int]:
-        """Remove the requests older than `timeout` seconds, and return their contexts."""
+        """Return the contexts of the requests that have become older than `timeout` seconds."""
         contexts: list[int] = []
         while self._forwarded:
             number, (context, asked_at) = next(iter(self._forwarded.items()))
@@ -142,6 +147,9 @@ class ReadIndexQueue:
                 break
             del self._forwarded[number]
             contexts.append(context)
+            self._overdue[number] = context
+            if len(self._overdue) > OVERDUE_MAX:
+                del self._overdue[next(iter(self._overdue))]
         return contexts
 
     # Any role.
@@ -156,6 +164,7 @@ class ReadIndexQueue:
         self._reads_in_rounds = 0
         self._echoed.clear()
         self._forwarded.clear()
+        self._overdue.clear()
         return contexts
 
     def check(self) -> None:

@@ -264,8 +264,6 @@ class Network:
         member.applying.extend(effects.committed)
         for ready in effects.reads:
             assert ready.index >= self.asked.pop((member.id, ready.context)), "stale read"
-        for context in effects.dropped:
-            del self.asked[member.id, context]
         member.reads.extend(effects.reads)
         member.dropped.extend(effects.dropped)
         member.diagnostics.extend(effects.diagnostics)

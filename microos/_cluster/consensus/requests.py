@@ -212,19 +212,28 @@ class RaftRequests:
             pending.overloaded = dropped == "uncommitted" and not pending.sent
 
     def request_read(self, read: PendingBarrier) -> None:
-        """Request a read index with a fresh context. Reusing a context caused etcd#20418."""
+        """Request a read index for a new barrier."""
         self._context += 1
         read.context = self._context
         self.reads[self._context] = read
-        read.retry_at = self._clock.now() + self._raft.election_timeout
-        self._raft.read(self._context, self._clock.now())
-        self._schedule_turn()
+        self._send_read(read)
 
     def retry_reads(self, now: float) -> None:
-        for context, read in list(self.reads.items()):
+        """Repeat the overdue reads.
+
+        A retry keeps its context, so that a late response to an earlier attempt still counts.
+        Otherwise, no read would complete while responses take longer than the election timeout.
+        Unlike in etcd#20418, this is safe, because the core never sends a context to a peer.
+        """
+        for read in self.reads.values():
             if read.index is None and read.retry_at <= now:
-                del self.reads[context]
-                self.request_read(read)
+                self._send_read(read)
+
+    def _send_read(self, read: PendingBarrier) -> None:
+        # The core reports a lost request sooner than this (see `complete_reads`).
+        read.retry_at = self._clock.now() + 2 * self._raft.election_timeout
+        self._raft.read(read.context, self._clock.now())
+        self._schedule_turn()
 
     def complete_restored(self) -> None:
         """Complete the commands whose entries are covered by a received snapshot."""
@@ -238,7 +247,7 @@ class RaftRequests:
         """Record newly confirmed read indexes, and wake the reads whose index has been applied."""
         for ready in effects.reads:
             read = self.reads.get(ready.context)
-            if read is not None:
+            if read is not None and read.index is None:
                 read.index = ready.index
         for context in effects.dropped:
             read = self.reads.get(context)

@@ -29,6 +29,12 @@ from microos.raft.sessions import (
 )
 from microos.settings import RaftSettings
 
+CONFIRM_TIMEOUT = 10
+"""Election timeouts for which the leader waits for a confirmation, before it drops a keep-alive.
+
+In an overloaded cluster, a heartbeat round can take several, and starting over would never succeed.
+"""
+
 
 class LogAccess(Protocol):
     """The part of the Raft group that sessions use."""
@@ -130,8 +136,9 @@ class SessionExpiry:
             self.nursery.start_soon(self._acknowledge, message, sender, arrival, self._term)
 
     async def _lead(self, term: Term) -> None:
-        if not await self._confirm(term):
-            return
+        while not await self._confirm(term):
+            if not self._consensus.leads(term):
+                return
         now = self._clock.now()
         for id, info in self._machines.sessions().items():
             left = info.ttl if info.checkpoint is None else info.checkpoint
@@ -149,14 +156,14 @@ class SessionExpiry:
 
     async def _confirm(self, term: Term) -> bool:
         """Return whether a fresh heartbeat round confirms this node as the leader of `term`."""
-        while self._consensus.leads(term):
-            try:
-                until = self._clock.now() + self._consensus.election_timeout
-                await self._consensus.barrier(until)
-            except NoQuorumError:
-                continue
-            return self._consensus.leads(term)
-        return False
+        if not self._consensus.leads(term):
+            return False
+        timeout = CONFIRM_TIMEOUT * self._consensus.election_timeout
+        try:
+            await self._consensus.barrier(self._clock.now() + timeout)
+        except NoQuorumError:
+            return False
+        return self._consensus.leads(term)
 
     async def _sleep_until_due(self) -> None:
         known = self._machines.sessions()

@@ -280,16 +280,21 @@ class SessionManager:
             self._notified = trio.Event()
             now = self._clock.now()
             self._forget_unused()
-            due = [self._due_at(session) for session in self._own.values()]
-            retry = now + self._timeouts.renewal_retry
-            if due and (has_new_leader or min(due) <= now):
-                renewable = await self._renewable(retry)
+            own = self._own.values()
+            wake_at = min((self._next_attempt(session, now) for session in own), default=inf)
+            if any(has_new_leader or self._due_at(session) <= now for session in own):
+                renewable = await self._renewable(now + self._timeouts.renewal_retry)
                 if renewable:
                     self._renew(tuple(session.id for session in renewable))
-            with self._clock.timeout_at(
-                min((at if at > now else retry for at in due), default=inf)
-            ):
+            with self._clock.timeout_at(wake_at):
                 await self._notified.wait()
+
+    def _next_attempt(self, session: NodeSession, now: float) -> float:
+        """Return when to renew a session or, if that is already due, when to retry."""
+        due = self._due_at(session)
+        if due > now:
+            return due
+        return now + self._timeouts.renewal_backoff(now - due, session.deadline - now)
 
     async def _renewable(self, deadline: float) -> list[NodeSession]:
         """Return the sessions to renew, omitting those with leases if the event loop is hung."""
