@@ -136,7 +136,8 @@ def test_only_evicted_owners_overlap_and_fencing_rejects_their_writes(seed: int)
         for _ in range(12):
             with suppress(LeaseLostError):
                 async with node.sync.lock("ledger", wait=math.inf) as lease:
-                    assert inside <= evicted, "two simultaneous owners"
+                    # An owner can be evicted before its grant arrives, and so enter last.
+                    assert len({*inside, lease.token} - evicted) <= 1, "two simultaneous owners"
                     assert lease.token > max(tokens, default=0) or lease.token in evicted
                     tokens.append(lease.token)
                     inside.add(lease.token)

@@ -238,7 +238,7 @@ async def call(
         microos call stock.left book --text --on shop-2
         microos call orders.list --arg limit=10 --arg 'status="open"'
         microos call payments.charge '"o-1"' '"4711"' 995 --timeout 2s
-        microos call orders.place '{"id": "o-1", "item": "book", "count": 1}' '"ann"'
+        microos call orders.place '{"item": "book", "count": 1}' '"ann"'
     """
     from microos.router._selection import select
     from microos.service._stream import Stream
