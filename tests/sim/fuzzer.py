@@ -58,7 +58,7 @@ class MessageFuzzer:
     def _value(self, info: inspect.Type) -> Any:
         rng = self._random
         match info:
-            case inspect.StructType() | inspect.NamedTupleType():
+            case inspect.StructType() | inspect.NamedTupleType() | inspect.DataclassType():
                 return info.cls(**{f.name: self._field(info.cls, f) for f in info.fields})
             case inspect.UnionType():
                 return self._value(rng.choice(info.types))
