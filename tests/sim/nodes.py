@@ -435,6 +435,8 @@ class NodesSimulation(Layer):
         others = [NodeId(m.node.id) for m in self.machines if m is not machine and m.node]
         if not others:
             return None
+        if self.kv is not None:
+            self.kv.has_faulty_member = True
         kernel = machine.node._kernel
         return FaultyMember(
             machine.process.random("fuzz"),

@@ -80,6 +80,8 @@ class KvChecker:
         """Owners whose process has exited, with the exit time in nanoseconds."""
         self._epochs: dict[int, int] = {}
         """The commit time of each ring epoch, in nanoseconds."""
+        self.has_faulty_member = False
+        """Whether a member may have lied that an owner has exited, which costs a replica too."""
         self._lost_until: dict[int, float] = {}
         """When each slot's latest data loss ended, in nanoseconds, or inf if it is ongoing."""
         self._ends: dict[bytes, list[int]] = {key: [] for key in keys}
@@ -150,9 +152,10 @@ class KvChecker:
                     )
 
     def _find_losses(self) -> None:
+        gone = {*self._departed, *(self.state.decommissioned if self.has_faulty_member else ())}
         for slot in self._slots:
             row = self.state.current[slot]
-            lost = bool(row) and sum(o in self._departed for o in row) >= quorum_size(len(row))
+            lost = bool(row) and sum(o in gone for o in row) >= quorum_size(len(row))
             if lost:
                 self._lost_until[slot] = inf
                 for key in self._keys:
