@@ -350,7 +350,7 @@ def main() -> int:
     about = _harness.machine(f"redis-server {redis.removeprefix('v=')}", *peers)
     rounds, seconds = (2, 1.0) if options.quick else (5, 1.5)
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))  # A failed run leaves its logs here.
-    waiting = measure_waiting(folder, 5 * seconds)
+    waiting = measure_waiting(folder, 5.0 if options.quick else 30.0)
     rates, costs = measure_rates(folder, rounds, seconds)
     shutil.rmtree(folder)
     text = (

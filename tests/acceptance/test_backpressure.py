@@ -238,6 +238,7 @@ def test_callers_that_time_out_in_a_queue_are_counted_as_its_drops() -> None:
     run(scenario)
 
 
+@pytest.mark.system
 def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> None:
     async def scenario(cluster: Cluster, client: microos.Node) -> None:
         carts, writer = client.kv.bucket("carts", int), cluster[0].kv.bucket("carts", int)

@@ -552,6 +552,7 @@ async def chunk_files(cluster: Cluster, machine: int) -> list[str]:
     return [name for name in names if name.startswith("events-")]
 
 
+@pytest.mark.system
 def test_age_and_size_retention_hold_for_an_hour() -> None:
     settings = SETTINGS.replace(
         raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0}
@@ -616,6 +617,7 @@ def system_event_fields(events: list[Event[Any]], topic: str, field: str = "node
     return sorted(event.value[field] for event in events if event.topic == f"microos.{topic}")
 
 
+@pytest.mark.system
 def test_each_change_of_the_cluster_is_published_once() -> None:
     pager = Group("pager", *range(5), topics="microos.service.health", type=Any)
     ops = Group("ops", *range(5), topics="microos.**", type=Any)

@@ -25,7 +25,7 @@ from tests.acceptance.test_reachability import SHARED_SECRET, start_members
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 ONE, OTHER, CALLER = 3, 4, 5
 PRICE, REFUND = (microos.remote(f"shop.{name}", returns=int) for name in ("price", "refund"))

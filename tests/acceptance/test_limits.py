@@ -117,6 +117,7 @@ def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 
 
+@pytest.mark.system
 def test_a_shared_rate_limit_holds_across_all_callers() -> None:
     skewed = {0: 100.0, 1: 30.0, 2: 10.0, 3: 7.0, 4: 3.0}
 

@@ -27,7 +27,7 @@ from tests.acceptance.test_untrusted_clients import join_client
 from tests.acceptance.work import AGAIN, Work
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 ACCUSATIONS = (MemberSuspected, MemberDied, SelfAccused)
 

@@ -26,7 +26,7 @@ from tests.acceptance.test_admission import SETTINGS, form_cluster, is_ready
 from tests.acceptance.test_untrusted_clients import join_client
 from tests.sim.scenario import Cluster, run_cluster
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
+pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
 INSTANCE, CALLER, NEWCOMER = 3, 4, 5
 SHARED_SECRET = Settings.local(cluster="shop", secret=format_key(bytes(range(32))))

@@ -117,6 +117,7 @@ RATE = 50.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.5])
+@pytest.mark.system
 def test_retries_stay_within_the_budget_when_every_call_fails(share: float) -> None:
     work = Work(1, 2, 3)
     work.declining = dict.fromkeys((1, 2, 3), fail_unavailable)

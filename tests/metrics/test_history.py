@@ -345,6 +345,7 @@ async def counted(node: Node) -> set[tuple[int, int]]:
 @pytest.mark.sim
 @pytest.mark.seeds(1)
 @pytest.mark.parametrize("is_client", [True, False])
+@pytest.mark.system
 def test_calls_outlive_their_callers_and_count_once(seed: int, *, is_client: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         await work.wait_until_known(cluster)

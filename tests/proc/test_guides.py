@@ -283,6 +283,7 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
 
 
 @pytest.mark.linux("loopback addresses other than 127.0.0.1")
+@pytest.mark.system
 def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
     """Each machine is represented by its own loopback address."""
     port = free_port()
