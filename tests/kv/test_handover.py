@@ -79,7 +79,8 @@ def test_small_slots_move_concurrently() -> None:
         await start(cluster, 1)
         await cluster.wait_until(lambda: len(cluster[1].kv._ring().members) == 2, 30.0)
 
-        await cluster[1].wait_ready(2.5)
+        # This takes 1.5 to 2.6 s depending on the seed, and 17 s with four transfers at a time.
+        await cluster[1].wait_ready(3.5)
 
         assert cluster[1].kv.statistics().entries == len(values)
 

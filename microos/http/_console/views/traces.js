@@ -172,7 +172,7 @@ function TraceRow({ trace }) {
   return html`
     <tr class="go">
       <td class="dim nowrap">${formatTime(trace.time)}</td>
-      <td><a class="cover" href="#/traces/${trace.id}">${trace.title}</a></td>
+      <td><a class="cover break" href="#/traces/${trace.id}">${trace.title}</a></td>
       <td class="mid soft">
         ${trace.services?.filter((name) => name !== trace.service).join(", ")}
       </td>
