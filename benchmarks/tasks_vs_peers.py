@@ -241,8 +241,8 @@ def cpu_time_with_children(pid: int) -> float:
 
 def largest_memory(pids: list[int], field: str = "VmRSS") -> float:
     """Return the highest value of a field of proc_pid_status(5), in MB."""
-    texts = (Path(f"/proc/{pid}/status").read_text(encoding="utf-8") for pid in pids)
-    return max(int(text.partition(f"{field}:")[2].split()[0]) for text in texts) * 1024 / 1e6
+    reports = (Path(f"/proc/{pid}/status").read_text(encoding="utf-8") for pid in pids)
+    return max(int(each.partition(f"{field}:")[2].split()[0]) for each in reports) * 1024 / 1e6
 
 
 def start_daemons(

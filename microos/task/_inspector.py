@@ -108,9 +108,9 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     record: TaskRecord | None = None
     evictable_size: int = 0
     held: dict[str, int] = {}
-    """For each function, the number of tasks that failed because its signature had changed."""
+    """The number of tasks that failed because of a signature change, by function name."""
     waiting_since: dict[str, float] = {}
-    """For each function, the Unix time at which its oldest queued or retrying task became due."""
+    """The Unix time at which the oldest queued or retrying task became due, by function name."""
     postponed: list[str] = []
     """The functions and topics whose due events were rejected by the event store."""
 
