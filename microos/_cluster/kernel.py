@@ -8,6 +8,7 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring       key ownership
     gateway     requests of untrusted clients    paths      data paths outside this thread
     readiness   why the node isn't ready         shutdown   draining and handovers
+    engines     probes of external engines
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import trio
@@ -55,6 +57,7 @@ from microos.raft.sessions import CLUSTER_VERSION
 
 if TYPE_CHECKING:
     from microos._cluster.admission.keys import RegisteredKeys
+    from microos._cluster.engines import EngineMonitor
 
 
 class Kernel:
@@ -121,6 +124,12 @@ class Kernel:
         if self.registered is not None:
             self._connect_untrusted_clients(parts, self.registered)
 
+    @cached_property
+    def engines(self) -> EngineMonitor:
+        from microos._cluster.engines import EngineMonitor  # Most nodes use no external engine.
+
+        return EngineMonitor(self.local, self.tasks, self.telemetry)
+
     def _connect_untrusted_clients(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         from microos._cluster.membership.roster import ClientRoster, MemberTableServer
 
@@ -158,6 +167,8 @@ class Kernel:
         """Start all of the node's tasks in `nursery`."""
         local, members, seeds = self.local, self.members, self.finder.seeds
         self.tasks.attach(nursery)
+        if "engines" in vars(self):
+            await self.engines.verify()
         log = local.recovered_log
         recovered = await self._role.replay(log) if log is not None else None
         self.telemetry.emit("node", NodeOpened(self.node_id, self.name, str(local.address)))

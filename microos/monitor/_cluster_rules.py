@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from microos._base import limits
-from microos._base.types import region_of
+from microos._base.types import is_untrusted, region_of
 from microos._telemetry.log_record import LogRecord
 from microos.event._log import DISK_RESERVE, DISK_RESERVE_FRACTION
 from microos.monitor._findings import Finding, format_names
@@ -168,6 +168,55 @@ def _check_memory(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"the KV store is nearly full: {node.name} is at {used:.0%} of its memory limit",
                 "delete keys, raise `kv.memory` on all nodes, or start more nodes",
             )
+
+
+def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    failing: dict[tuple[str, str], list[tuple[float, str, str]]] = {}
+    for node in snapshot.nodes:
+        for setting, url, problem, age in node.symptoms.engines:
+            if problem:
+                failing.setdefault((setting, url), []).append((age, node.name, problem))
+    for (setting, url), reports in failing.items():
+        age, _, problem = max(reports)
+        names = format_names(sorted({name for _, name, _ in reports}))
+        yield Finding(
+            "engine_down",
+            "critical",
+            "cluster",
+            setting,
+            f"{names} cannot use {url} (`{setting}`): {problem}",
+            "check that server, the network path to it and the credentials; nodes reconnect "
+            "automatically",
+            snapshot.time - age,
+        )
+
+
+def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report nodes that store data in different kinds of engine, and so miss each other's writes.
+
+    Addresses aren't compared, because one server can have many. Untrusted clients may reach an
+    engine through a member.
+    """
+    users: dict[str, list[str]] = {}
+    for node in snapshot.nodes:
+        if node.usage is not None and not is_untrusted(node.node_id):
+            used = {
+                f"`{setting}` is {url.partition(':')[0]}"
+                for setting, url, *_ in node.symptoms.engines
+                if setting.startswith(("event.", "kv."))
+            }
+            choice = " and ".join(sorted(used)) or "no backend is set"
+            users.setdefault(choice, []).append(node.name)
+    if len(users) > 1:
+        yield Finding(
+            "backend_mismatch",
+            "critical",
+            "cluster",
+            "",
+            "nodes may not see each other's data, because "
+            + ", but ".join(f"{used} on {format_names(names)}" for used, names in users.items()),
+            "give every member and client the same backend settings",
+        )
 
 
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -425,12 +474,19 @@ def _check_unknown(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "cluster",
             "",
             f"the state of {format_names(snapshot.unknown)} is unknown: {errors}",
-            "resolve the other problems first; if `event.backend` is set, check that server",
+            "resolve the other problems first",
         )
 
 
 QUORUM_RULES = (_check_leader, _check_dead_nodes, _check_missing_voters, _check_replication)
-NODE_RULES = (_check_unresponsive, _check_disks, _check_disk_latency, _check_memory)
+NODE_RULES = (
+    _check_unresponsive,
+    _check_disks,
+    _check_disk_latency,
+    _check_memory,
+    _check_engines,
+    _check_backends,
+)
 RISK_RULES = (
     _check_data_loss,
     _check_durable_quota,

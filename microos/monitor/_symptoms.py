@@ -68,6 +68,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The median seconds that recent writes to the Raft log took."""
     sync_pending: float = 0.0
     """Seconds for which the current write has been running."""
+    engines: Annotated[tuple[tuple[str, str, str, _Age], ...], _Bounded] = ()
+    """The setting and URL of each external engine, its problem, if any, and the problem's age."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -88,7 +90,8 @@ def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> 
         reported_lines(lines, clock.wall()),
         bool(router._missing_services(clock.now() - MISSING_WINDOW)),
         store_memory,
-        *(() if group is None else group.disk_latency),
+        *((0.0, 0.0) if group is None else group.disk_latency),
+        tuple(kernel.engines.report())[:ITEMS_MAX],
     )
 
 

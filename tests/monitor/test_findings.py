@@ -109,6 +109,9 @@ DAMAGES: dict[str, Problem] = {
     "warning: the KV store is nearly full: b is at 95%": changed(
         "b", symptoms=Symptoms(store_memory=0.95)
     ),
+    "critical: nodes may not see each other's data, because `event.backend` is kafka on a": changed(
+        "a", symptoms=Symptoms(engines=(("event.backend", "kafka://broker:9092", "", 0.0),))
+    ),
     "warning: shop has crashed 7 times in the last 10 minutes": lambda seen: replace(
         seen, crashes={"shop": [NOW] * 7}
     ),

@@ -1,0 +1,149 @@
+"""Monitors the external engines, such as Redis and Kafka, that a node's settings name.
+
+    first probe ─ fails ─▶ `open` raises, naming the setting
+         └─▶ a probe every 2 s ─▶ log events, and the `engine_down` finding
+
+The monitor only reports. Operations never consult it, so they resume as soon as the engine does.
+
+A member that restarts with a Raft log starts even if an engine is unreachable. Otherwise, a
+deployment during a Redis outage would also take down locks and config.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+import msgspec
+import trio
+
+from microos._base.urls import redact_url, redact_urls
+from microos._cluster.local_node import LocalNode
+from microos._cluster.tasks import NodeTasks
+from microos._cluster.telemetry import NodeTelemetry
+from microos.errors import MicroosError, SettingsError, UnavailableError
+
+PROBE_INTERVAL = 2.0
+"""Seconds between the probes of an engine."""
+
+STARTUP_PATIENCE = 3.0
+"""Seconds for which `open` retries an unreachable engine, which may be starting too."""
+
+STARTUP_RETRY_DELAY = 0.25
+
+
+class EngineUnavailable(msgspec.Struct, frozen=True):
+    """An external engine failed its probe."""
+
+    _logged_as = ("error", "engine_unavailable")
+
+    setting: str
+    url: str
+    reason: str
+
+
+class EngineRecovered(msgspec.Struct, frozen=True):
+    """An external engine responds again."""
+
+    _logged_as = ("info", "engine_recovered")
+
+    setting: str
+    url: str
+
+
+@dataclass
+class _Engine:
+    setting: str
+    url: str
+    """The URL without its credentials."""
+    probe: Callable[[], object]
+    problem: str = ""
+    since: float = 0.0
+    """When `problem` began, on the node's clock."""
+
+
+class EngineMonitor:
+    """Probes a node's engines at startup, and periodically from then on."""
+
+    def __init__(self, local: LocalNode, tasks: NodeTasks, telemetry: NodeTelemetry) -> None:
+        self._clock = local.runtime.clock
+        self._is_restarted_member = local.recovered_log is not None
+        self._tasks = tasks
+        self._telemetry = telemetry
+        self._engines: list[_Engine] = []
+        # Busy handlers can exhaust trio's default limiter. Each engine needs at most one thread.
+        self._limiter = trio.CapacityLimiter(inf)
+
+    def add(self, setting: str, url: str, probe: Callable[[], object]) -> None:
+        """Monitor an engine. Only engines that are added before the node starts can fail `open`.
+
+        Args:
+            setting: The name of the setting that holds `url`.
+            probe: A blocking function that returns within seconds. It raises `SettingsError` if the
+                engine rejects the credentials or is unsuitable, and `UnavailableError` if the
+                engine can't be reached.
+        """
+        engine = _Engine(setting, redact_url(url), probe)
+        self._engines.append(engine)
+        self._tasks.on_start(partial(self._watch, engine))
+
+    async def verify(self) -> None:
+        """Probe every engine before the node joins its cluster.
+
+        Raises:
+            SettingsError: If an engine rejects the credentials or is unsuitable.
+            UnavailableError: If an engine can't be reached.
+        """
+        deadline = self._clock.now() + STARTUP_PATIENCE
+        for engine in self._engines:
+            while (error := await self._probe(engine)) is not None:
+                problem = _describe(engine, error)
+                if isinstance(error, SettingsError):
+                    raise SettingsError([f"{engine.setting}: {problem}"]) from None
+                if self._is_restarted_member:
+                    break
+                if self._clock.now() >= deadline:
+                    raise UnavailableError(
+                        f"{engine.setting}: cannot use {engine.url}: {problem}; start the server, "
+                        "or correct the setting"
+                    ) from None
+                await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
+            self._record(engine, error)
+
+    def report(self) -> Iterator[tuple[str, str, str, float]]:
+        """Yield each engine's setting, URL, current problem, and that problem's age in seconds."""
+        for each in self._engines:
+            age = self._clock.now() - each.since if each.problem else 0.0
+            yield each.setting, each.url, each.problem, age
+
+    async def _watch(self, engine: _Engine) -> None:
+        while True:
+            await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
+            self._record(engine, await self._probe(engine))
+
+    async def _probe(self, engine: _Engine) -> MicroosError | None:
+        try:
+            await trio.to_thread.run_sync(  # det: the simulator has no external engines
+                engine.probe, abandon_on_cancel=True, limiter=self._limiter
+            )
+        except MicroosError as error:
+            return error
+        except Exception as error:  # A surprise from a client library must not stop the node.
+            return UnavailableError(f"{type(error).__name__}: {error}")
+        return None
+
+    def _record(self, engine: _Engine, error: MicroosError | None) -> None:
+        was_down = bool(engine.problem)
+        engine.problem = "" if error is None else _describe(engine, error)
+        if error is not None and not was_down:
+            engine.since = self._clock.now()
+            down = EngineUnavailable(engine.setting, engine.url, engine.problem)
+            self._telemetry.emit("node", down)
+        elif error is None and was_down:
+            self._telemetry.emit("node", EngineRecovered(engine.setting, engine.url))
+
+
+def _describe(engine: _Engine, error: MicroosError) -> str:
+    return redact_urls(str(error)).removeprefix(f"{engine.setting}: ") or type(error).__name__
