@@ -83,7 +83,7 @@ def _shared(name: str) -> Any:
     return url
 
 
-postgresql, mariadb, cassandra, opensearch = map(_shared, DATABASES)
+postgresql, mariadb, cassandra, opensearch, elasticsearch = map(_shared, DATABASES)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -91,7 +91,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         for name in DATABASES.keys() & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.srv)
-            if name in ("cassandra", "opensearch"):
+            if name in ("cassandra", "opensearch", "elasticsearch"):
                 item.add_marker(pytest.mark.java)
             item.add_marker(pytest.mark.xdist_group(name))  # Only one worker starts the server.
         if item.get_closest_marker("proc") and not item.get_closest_marker("xdist_group"):

@@ -3,9 +3,9 @@
     with running("postgresql") as server:
         psycopg.connect(server.url)
 
-Most tests use the `postgresql`, `mariadb`, `cassandra` or `opensearch` fixture instead, which
-provides the URL of a server shared by the whole test run. `tests/servers/fetch` downloads the
-executables.
+Most tests use the `postgresql`, `mariadb`, `cassandra`, `opensearch` or `elasticsearch` fixture
+instead, which provides the URL of a server shared by the whole test run. `tests/servers/fetch`
+downloads the executables.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TIMEOUT = 180.0
 
 USER, PASSWORD = "microos", "secret"
 """The administrator for PostgreSQL and MariaDB. Cassandra uses "cassandra" as both user name and
-password, and OpenSearch needs no credentials.
+password, and OpenSearch and Elasticsearch need no credentials.
 """
 
 
@@ -75,10 +75,15 @@ class Server:
         self.process.send_signal(self._stop)
         self.process.wait(TIMEOUT)
 
+    def kill(self) -> None:
+        """Crash the server with SIGKILL."""
+        self.process.kill()
+        self.process.wait(TIMEOUT)
+
 
 @contextmanager
 def running(name: str) -> Iterator[Server]:
-    """Run a new server: "postgresql", "mariadb", "cassandra" or "opensearch"."""
+    """Run a new server of one of the kinds in `DATABASES`."""
     with TemporaryDirectory(prefix=f"microos-{name}-") as folder:
         server = DATABASES[name](Path(folder), free_port())
         try:
@@ -199,15 +204,41 @@ def cassandra(folder: Path, port: int) -> Server:
 
 
 def opensearch(folder: Path, port: int) -> Server:
+    command = [*java("opensearch", 512), HERE / "OpenSearch.java"]
+    return _search_engine("opensearch", command, folder, port)
+
+
+def elasticsearch(folder: Path, port: int) -> Server:
+    *command, _ = java("elasticsearch", 512)
+    # The HTTP transport must be a module, whose libraries may not be on the class path as well.
+    module = folder / "modules/transport-netty4"
+    module.mkdir(parents=True)
+    libraries = []
+    for library in (SERVERS / "elasticsearch").iterdir():
+        if "netty" in library.name:
+            (module / library.name).symlink_to(library)
+        else:
+            libraries.append(str(library))
+    version = next(module.glob("transport-netty4-*")).stem.rpartition("-")[2]
+    (module / "plugin-descriptor.properties").write_text(
+        f"name={module.name}\ndescription=HTTP\nversion={version}\n"
+        f"elasticsearch.version={version}\njava.version=17\n"
+        "classname=org.elasticsearch.transport.netty4.Netty4Plugin\n"
+    )
+    command += [os.pathsep.join(libraries), HERE / "Elasticsearch.java"]
+    return _search_engine("elasticsearch", command, folder, port)
+
+
+def _search_engine(scheme: str, command: list[str | Path], folder: Path, port: int) -> Server:
     settings = {
         "path.home": folder,
+        "node.name": scheme,
         "network.host": "127.0.0.1",
         "http.port": port,
         "transport.port": free_port(),
         "discovery.type": "single-node",
         "cluster.routing.allocation.disk.threshold_enabled": "false",
     }
-    command = [*java("opensearch", 512), HERE / "OpenSearch.java"]
     command += [f"{name}={value}" for name, value in settings.items()]
     health = f"http://127.0.0.1:{port}/_cluster/health?wait_for_status=green&timeout=30s"
 
@@ -215,9 +246,10 @@ def opensearch(folder: Path, port: int) -> Server:
         with urllib.request.urlopen(health, timeout=30.0) as response:
             response.read()
 
-    return Server(f"opensearch://127.0.0.1:{port}", command, check, folder)
+    return Server(f"{scheme}://127.0.0.1:{port}", command, check, folder)
 
 
 DATABASES = {
-    function.__name__: function for function in (postgresql, mariadb, cassandra, opensearch)
+    function.__name__: function
+    for function in (postgresql, mariadb, cassandra, opensearch, elasticsearch)
 }

@@ -1,0 +1,22 @@
+<!-- The Zipkin server, a self-contained archive. `fetch` copies it to build/servers/zipkin. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>microos.tests</groupId>
+  <artifactId>zipkin</artifactId>
+  <version>1</version>
+  <packaging>pom</packaging>
+  <dependencies>
+    <dependency>
+      <groupId>io.zipkin</groupId>
+      <artifactId>zipkin-server</artifactId>
+      <version>3.5.1</version>
+      <classifier>slim</classifier>
+      <exclusions>
+        <exclusion>
+          <groupId>*</groupId>
+          <artifactId>*</artifactId>
+        </exclusion>
+      </exclusions>
+    </dependency>
+  </dependencies>
+</project>
