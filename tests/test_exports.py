@@ -76,6 +76,7 @@ OPTIONAL = (
     ),
     *("microos.trace._otel", "microos.db._postgresql", "microos.db._mysql"),
     *("microos.db._cassandra", "microos.db._opensearch"),
+    *("microos.db._elasticsearch", "microos.db._search_engine"),
 )
 """Modules that need an extra."""
 

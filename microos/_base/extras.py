@@ -14,6 +14,7 @@ REQUIREMENTS = {
     "cron": ["cronsim>=2.6", "tzdata>=2024.1"],
     "dev": ["watchfiles>=1"],
     "django": ["django>=5"],
+    "elasticsearch": ["elasticsearch>=7.17"],
     "fastapi": ["fastapi>=0.115"],
     "flask": ["flask>=3"],
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],

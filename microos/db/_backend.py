@@ -11,7 +11,8 @@ TTLs, and assigns versions, so a backend can be implemented in about a hundred l
 | `postgresql` | `db/_postgresql.py` |
 | `mysql`, `mariadb` | `db/_mysql.py` |
 | `cassandra` | `db/_cassandra.py` |
-| `opensearch`, `elasticsearch` | `db/_opensearch.py` |
+| `opensearch` | `db/_opensearch.py` |
+| `elasticsearch` | `db/_elasticsearch.py` |
 | any other | the entry point with that name in the `microos.db` group |
 """
 
@@ -287,7 +288,7 @@ BUILTIN_BACKENDS = {
     "mariadb": "microos.db._mysql:MySQLBackend",
     "cassandra": "microos.db._cassandra:CassandraBackend",
     "opensearch": "microos.db._opensearch:OpenSearchBackend",
-    "elasticsearch": "microos.db._opensearch:OpenSearchBackend",
+    "elasticsearch": "microos.db._elasticsearch:ElasticsearchBackend",
 }
 """The backends that ship with microos, by URL scheme."""
 

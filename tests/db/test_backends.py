@@ -85,7 +85,7 @@ def shared(name: str) -> Any:
 
 SERVERS = [
     *(sqlite, memory, third_party, real(postgresql), real(mariadb)),
-    *(shared("cassandra"), shared("opensearch")),
+    *(shared("cassandra"), shared("opensearch"), shared("elasticsearch")),
 ]
 
 UNSORTED = ("CassandraBackend",)

@@ -1,4 +1,4 @@
-"""Cassandra and OpenSearch: passwords, outages, and searches that Cassandra rejects."""
+"""Cassandra and the search engines: passwords, outages, and searches that Cassandra rejects."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def backends(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[DatabaseBackend]]
     "kind",
     [
         pytest.param(name, marks=(pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group(name)))
-        for name in ("cassandra", "opensearch")
+        for name in ("cassandra", "opensearch", "elasticsearch")
     ],
 )
 def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outage(
@@ -65,7 +65,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
     errors: list[str] = []
 
     def administer(*statements: str) -> None:
-        """Execute statements in Cassandra. OpenSearch accepts any password."""
+        """Execute statements in Cassandra. The search engines accept any password."""
         if kind == "cassandra":
             administrator = CassandraBackend(server, 1)
             for statement in statements:
@@ -158,7 +158,7 @@ def test_a_url_can_require_tls(cassandra: str) -> None:
     assert backend.classify_error(rejected.value) is UnavailableError
 
 
-@pytest.mark.parametrize("kind", ["cassandra", "opensearch"])
+@pytest.mark.parametrize("kind", ["cassandra", "opensearch", "elasticsearch"])
 def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
     monkeypatch.setitem(sys.modules, {"opensearch": "opensearchpy"}.get(kind, kind), None)

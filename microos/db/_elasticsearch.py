@@ -1,0 +1,54 @@
+"""The Elasticsearch backend, which is `db/_search_engine.py` on elasticsearch-py 7.17, 8 or 9."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos.db._address import ServerAddress
+from microos.db._search_engine import REQUEST_TIMEOUT, SearchEngineBackend
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+try:
+    import elasticsearch
+    from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
+except ImportError as error:
+    raise ImportError(missing_extra("the Elasticsearch backend", "elasticsearch")) from error
+
+
+class ElasticsearchBackend(SearchEngineBackend):
+    """A database in Elasticsearch."""
+
+    def _new_client(self, address: ServerAddress, connections: int) -> Any:
+        scheme = "https" if address.is_encrypted else "http"
+        hosts = [{"scheme": scheme, "host": host, "port": port} for host, port in address.servers]
+        options: dict[str, Any] = {"max_retries": 0}
+        if address.is_encrypted:
+            # By default, the client trusts only certifi's authorities and ignores SSL_CERT_FILE.
+            options |= {"ssl_context": ssl.create_default_context()}
+        if elasticsearch.VERSION < (8,):
+            options |= {
+                "use_ssl": address.is_encrypted,
+                "http_auth": address.credentials,
+                "maxsize": connections,
+                "timeout": REQUEST_TIMEOUT,
+            }
+        else:
+            options |= {
+                "basic_auth": address.credentials,
+                "connections_per_node": connections,
+                "request_timeout": REQUEST_TIMEOUT,
+            }
+        return elasticsearch.Elasticsearch(hosts, **options)
+
+    def _classify_client_error(self, error: Exception) -> type[MicroosError] | None:
+        if isinstance(error, elasticsearch.ConnectionError | elasticsearch.ConnectionTimeout):
+            cause = error.__cause__ or error.__context__
+            if isinstance(cause, Exception):
+                # Without retries, version 8 clears this and says no more than "Connection error".
+                error.errors = (cause,)
+            was_connected = not isinstance(cause, ConnectTimeoutError | NewConnectionError)
+            return UncertainError if was_connected else UnavailableError
+        rejections = elasticsearch.SerializationError | elasticsearch.UnsupportedProductError
+        return RejectedError if isinstance(error, rejections) else None

@@ -1,0 +1,285 @@
+"""The backend that Elasticsearch and OpenSearch share. Subclasses provide the official client.
+
+    elasticsearch://USER:PASSWORD@10.0.0.5,10.0.0.6:9200/shop    over HTTP
+    opensearch+https://…                                         over HTTPS
+
+Each table is stored in its own index. The URL's path sets the index name prefix, as in
+`shop-TABLE`; the default prefix is `microos`.
+
+The index is refreshed before every search, so the results reflect all earlier writes.
+
+This module uses only the calls that opensearch-py and elasticsearch-py 7.17, 8 and 9 have in
+common: request bodies are passed as `body`, and error statuses are caught rather than ignored.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
+from typing import Any
+
+from microos.db._address import ServerAddress, parse_address
+from microos.db._backend import FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow, index_value
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+REQUEST_TIMEOUT = 10.0
+"""Seconds to wait for a connection or a response."""
+
+PURGE_BATCH_SIZE = 1000
+"""The maximum number of rows that one call to `purge` deletes."""
+
+ROW = {
+    # `_id` isn't sortable and is limited to 512 bytes, so store a hash of the record ID in `_id`
+    # and the full ID in `_key`.
+    "_key": {"type": "keyword"},
+    "_written": {"type": "long"},
+    "_created": {"type": "long"},
+    "_expires": {"type": "long"},
+    "_data": {"type": "keyword", "index": False, "doc_values": False},
+}
+"""The mappings for the fields of a `StoredRow`, in the same order."""
+
+TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
+    "text": {"type": "keyword"},
+    "integer": {"type": "long"},
+    "float": {"type": "double"},
+    "boolean": {"type": "boolean"},
+    # `date` only offers millisecond precision, and `date_nanos` can't represent years after 2262.
+    "time": {"type": "long", "meta": {"unit": "micros"}},
+}
+
+
+class SearchEngineBackend:
+    """A database stored as a set of indexes that share a name prefix."""
+
+    blocks = True
+    has_transactions = False
+
+    def __init__(self, url: str, threads: int) -> None:
+        kind = url.partition(":")[0].partition("+")[0]
+        self._address = parse_address(url, 9200, f"{kind}+https")
+        name = self._address.name or "microos"
+        if not re.fullmatch("[a-z][a-z0-9_]*", name):
+            raise ValueError(
+                f"the database name in an {kind}:// URL must contain only lowercase letters, "
+                f"digits and underscores, got {name!r}"
+            )
+        self._prefix = f"{name}-"
+        self._threads = threads
+        self._client = self._new_client(self._address, threads)
+
+    def _new_client(self, address: ServerAddress, connections: int) -> Any:
+        """Return a client that never retries, because a write could conflict with itself."""
+        raise NotImplementedError
+
+    def _classify_client_error(self, error: Exception) -> type[MicroosError] | None:
+        """Classify an error that has no HTTP status."""
+        raise NotImplementedError
+
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
+        """See `DatabaseBackend`."""
+        status = _status_of(error)
+        if status is None:
+            return self._classify_client_error(error)
+        if status in (429, 503):
+            return UnavailableError
+        return UncertainError if status >= 500 else RejectedError
+
+    def identify(self, proposed: str) -> str:
+        """See `DatabaseBackend`."""
+        index = f"{self._prefix}_database"
+        self._create(index, {})
+        _unless((409,), self._client.create, index=index, id="id", body={"id": proposed})
+        return str(self._client.get(index=index, id="id")["_source"]["id"])
+
+    def time(self) -> float:
+        """See `DatabaseBackend`."""
+        statistics = self._client.nodes.stats(node_id="_local", metric="os")
+        (node,) = statistics["nodes"].values()
+        return float(node["timestamp"]) / 1000
+
+    def _create(self, index: str, mappings: Mapping[str, Any]) -> None:
+        """Create an index if it doesn't exist."""
+        # Writing through an alias prevents a write from implicitly recreating a deleted index.
+        body = {
+            "aliases": {index: {}},
+            "settings": {"auto_expand_replicas": "0-1"},
+            "mappings": {"dynamic": False, **mappings},
+        }
+        if self._client.indices.exists_alias(name=index):
+            return
+        try:
+            self._client.indices.create(index=f"{index}.1", body=body)
+        except Exception as error:
+            if getattr(error, "error", "") != "resource_already_exists_exception":
+                raise
+
+    def tables(self) -> Mapping[str, FieldKinds]:
+        """See `DatabaseBackend`."""
+        found: dict[str, dict[str, FieldKind]] = {}
+        for index in self._client.indices.get_mapping(index=f"{self._prefix}*").values():
+            mappings = index["mappings"]
+            if "_meta" in mappings:
+                found[mappings["_meta"]["table"]] = {
+                    name: next(kind for kind, type in TYPES.items() if type == field)
+                    for name, field in mappings["properties"].items()
+                    if not name.startswith("_")
+                }
+        return found
+
+    def prepare(self, table: str, fields: FieldKinds) -> None:
+        """See `DatabaseBackend`."""
+        index = self._index(table)
+        self._create(index, {"_meta": {"table": table}, "properties": ROW})
+        properties = {name: TYPES[kind] for name, kind in fields.items()}
+        self._client.indices.put_mapping(index=index, body={"properties": properties})
+
+    def _index(self, table: str) -> str:
+        """Return a table's index name, escaping uppercase letters, which the engines forbid."""
+        return self._prefix + re.sub("[A-Z]", lambda letter: f"{letter[0].lower()}-", table)
+
+    def read(self, table: str, id: str) -> StoredRow | None:
+        """See `DatabaseBackend`."""
+        found = self._find(table, id)
+        return _row(found) if found else None
+
+    def _find(self, table: str, id: str) -> Any:
+        """Return a document along with its sequence number, or None if it doesn't exist."""
+        return _unless((404,), self._client.get, index=self._index(table), id=_hash(id))
+
+    def write(self, writes: Sequence[RowWrite]) -> bool:
+        """See `DatabaseBackend`."""
+        (write,) = writes
+        fields = {name: index_value(value) for name, value in write.fields.items()}
+        row = write.row
+        values = (row.id, row.version, row.created, row.expires, row.data)
+        document = {**dict(zip(ROW, values, strict=True)), **fields}
+        condition: dict[str, Any] = {"op_type": "create"}
+        if write.version:
+            condition = self._version_guard(write.table, row.id, write.version)
+            if not condition:
+                return False
+        result = _unless(
+            (409,),
+            self._client.index,
+            index=self._index(write.table),
+            id=_hash(row.id),
+            body=document,
+            require_alias=True,
+            **condition,
+        )
+        return result is not None
+
+    def delete(self, table: str, id: str, version: int) -> bool:
+        """See `DatabaseBackend`."""
+        condition = self._version_guard(table, id, version)
+        if not condition:
+            return False
+        result = _unless(
+            (404, 409), self._client.delete, index=self._index(table), id=_hash(id), **condition
+        )
+        return result is not None
+
+    def _version_guard(self, table: str, id: str, version: int) -> dict[str, Any]:
+        """Return the concurrency control parameters for a row, or {} if its version differs."""
+        found = self._find(table, id)
+        if not found or found["_source"]["_written"] != version:
+            return {}
+        return {"if_seq_no": found["_seq_no"], "if_primary_term": found["_primary_term"]}
+
+    def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        """See `DatabaseBackend`."""
+        keys = [query.order, "_key"] if query.order else ["_key"]
+        selected = _query_dsl(query)
+        if query.order:
+            selected["bool"]["filter"].append({"exists": {"field": query.order}})
+        body = {
+            "query": selected,
+            "sort": [{key: "desc" if query.reverse else "asc"} for key in keys],
+            "size": query.limit,
+            "track_total_hits": False,
+        }
+        if query.after is not None:
+            body["search_after"] = [index_value(value) for value in query.after][-len(keys) :]
+        return [_row(hit) for hit in self._search(table, body)]
+
+    def _search(self, table: str, body: Mapping[str, Any]) -> list[Any]:
+        index = self._index(table)
+        self._client.indices.refresh(index=index)
+        found = self._client.search(index=index, body=body, allow_partial_search_results=False)
+        return list(found["hits"]["hits"])
+
+    def count(self, table: str, query: RowQuery) -> int:
+        """See `DatabaseBackend`."""
+        index = self._index(table)
+        self._client.indices.refresh(index=index)
+        return int(self._client.count(index=index, body={"query": _query_dsl(query)})["count"])
+
+    def purge(self, table: str, now: int) -> bool:
+        """See `DatabaseBackend`."""
+        body = {
+            "query": {"range": {"_expires": {"lte": now}}},
+            "size": PURGE_BATCH_SIZE,
+            "_source": False,
+            "seq_no_primary_term": True,
+        }
+        deletes = [
+            {
+                "delete": {
+                    "_id": hit["_id"],
+                    "if_seq_no": hit["_seq_no"],
+                    "if_primary_term": hit["_primary_term"],
+                }
+            }
+            for hit in self._search(table, body)
+        ]
+        if deletes:
+            self._client.bulk(index=self._index(table), body=deletes)
+        return len(deletes) == PURGE_BATCH_SIZE
+
+    def close(self) -> None:
+        """See `DatabaseBackend`."""
+        # urllib3 closes the old client's connections once it is no longer referenced.
+        self._client = self._new_client(self._address, self._threads)
+
+
+def _status_of(error: Exception) -> int | None:
+    """Return the HTTP status of a client's error, or None if there was no response."""
+    status = getattr(error, "status_code", None)
+    return status if isinstance(status, int) else None
+
+
+def _unless(statuses: tuple[int, ...], request: Callable[..., Any], **arguments: Any) -> Any:
+    """Return the response to a request, or None if it fails with one of these HTTP statuses."""
+    try:
+        return request(**arguments)
+    except Exception as error:
+        if _status_of(error) in statuses:
+            return None
+        raise
+
+
+def _hash(id: str) -> str:
+    return sha256(id.encode()).hexdigest()
+
+
+def _row(document: Any) -> StoredRow:
+    return StoredRow(*(document["_source"][name] for name in ROW))
+
+
+def _query_dsl(query: RowQuery) -> dict[str, Any]:
+    """Translate a query's conditions into the query DSL."""
+    required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
+    excluded = []
+    for condition in query.conditions:
+        field, value = condition.field, condition.value
+        if condition.operator == "in":
+            required.append({"terms": {field: list(map(index_value, value))}})
+        elif value is None:
+            excluded.append({"exists": {"field": field}})
+        elif condition.operator == "eq":
+            required.append({"term": {field: index_value(value)}})
+        else:
+            required.append({"range": {field: {condition.operator: index_value(value)}}})
+    return {"bool": {"filter": required, "must_not": excluded}}
