@@ -118,6 +118,9 @@ _Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
 _Backend = Annotated[str, SECRET, Meta(pattern="^(rediss?://.+)?$")]
+_KV_BACKEND = r"((rediss?|valkeys?|memcached)://.+|cluster|member)"
+_KvBackend = Annotated[str, SECRET, Meta(pattern=f"^{_KV_BACKEND}?$")]
+_KvBackends = Annotated[tuple[Annotated[str, Meta(pattern=f"^[^=]+={_KV_BACKEND}$")], ...], SECRET]
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
 _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
 
@@ -556,6 +559,21 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
     timeout: _Seconds = 5.0
     """The default timeout for KV store operations, in seconds."""
+
+    backend: _KvBackend = ""
+    """The engine that stores all buckets: `redis://HOST:PORT/0` for Redis, Valkey or any node of a
+    Redis Cluster, `rediss://` for TLS, or `memcached://HOST:PORT`. This requires the `redis` or
+    `memcached` extra, and must be the same on all nodes, except that an untrusted client goes
+    through a member and can use the value `member` instead of a URL. If empty or `cluster`, buckets
+    are stored in the cluster. The URL is never printed, because it may contain a password.
+    """
+
+    backends: _KvBackends = ()
+    """Overrides `backend` for the buckets whose names match a pattern, in which `*` stands for any
+    characters. Write a table such as `{"sessions-*" = "redis://HOST", "stock" = "cluster"}`, or a
+    list of `PATTERN=BACKEND` items, which an environment variable separates with commas. An exact
+    name takes precedence, then the pattern with the most literal characters, then the first listed.
+    """
 
     memory: _Memory = 256 * 1024 * 1024
     """The memory limit in bytes for the keys and tombstones stored on this node. A put that would

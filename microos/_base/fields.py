@@ -32,6 +32,9 @@ URL = msgspec.Meta(extra={"url": True})
 DURATION = msgspec.Meta(extra={"duration": True})
 """Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
 
+TABLES = ("kv.backends",)
+"""The fields that hold `KEY=VALUE` items, and that can also be given as a mapping."""
+
 DISPLAYED_BOUND_MAX = 1_000_000
 """Upper bounds this large are only sanity checks, so messages don't mention them."""
 
@@ -102,6 +105,8 @@ def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[st
         name = f"{prefix}{key}"
         if isinstance(value, Section):
             value = msgspec.structs.asdict(value)
+        if name in TABLES and isinstance(value, Mapping):
+            value = tuple(f"{key}={item}" for key, item in value.items())
         if isinstance(value, Mapping) and value:
             given.update(flatten(value, source, f"{name}."))
         else:

@@ -552,6 +552,13 @@ KV_BULK_KEYS = 1024
 KV_BULK_BYTES = 8 * MIB
 """The limits on the keys and bytes that one `get_many` or `put_many` call keeps in flight."""
 
+KV_ENGINE_QUEUE_MAX = 65_536
+"""The number of a node's requests that may wait for one external engine."""
+
+KV_ENGINE_PAGE = 250_000
+KV_ENGINE_RELAYED_PAGE = 8192
+"""The keys that a scan collects in one pass over an engine, for this node and for a client."""
+
 KV_WATCHERS_MAX = 500_000
 """The maximum number of key watches that a replica owner tracks.
 

@@ -117,11 +117,16 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
         kernel, settings = node._kernel, node._kernel.settings
         driver = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
         durable = DurableStore(kernel)
+        engines = None
+        if settings.kv.backend or settings.kv.backends:
+            from microos.kv._engine_bucket import BucketEngines
+
+            engines = BucketEngines(kernel, driver)
         if settings.ring.participate:
             from microos.kv._gateway import StoreGateway
 
-            StoreGateway(kernel, driver, durable.declared)
-        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout)
+            StoreGateway(kernel, driver, durable.declared, engines)
+        return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, engines)
 
     return create
 
@@ -342,6 +347,8 @@ class Node(Handle):
             _ = self.sync, self.kv, self.auth, self.event, self.tasks, self._task_inspector, self.db
         elif settings.event.backend:
             _ = self.event  # Report an unusable backend now rather than at the first event.
+        if settings.kv.backend or settings.kv.backends:
+            _ = self.kv  # Its engines are probed before the node starts.
         if settings.ring.participate:
             _ = self.kv  # Other nodes send requests to any node that offers to own keys.
         if self._subscribers:

@@ -23,7 +23,7 @@ from microos.auth._messages import (
     UpdateAccount,
 )
 from microos.auth._names import require_name
-from microos.auth._relay import RelayedOperation
+from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 
@@ -85,7 +85,7 @@ class Accounts(Handle):
         self._log = driver.log
         self._machine = driver.log.machine
         self._authenticate = RelayedOperation(
-            kernel, "authenticate", AccountCredentials, Account, self._check_secret, idempotent=True
+            kernel, "auth.authenticate", AccountCredentials, Account, self._check_secret, idempotent=True
         )
 
     @any_thread

@@ -32,7 +32,7 @@ from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
 from microos.auth._messages import AccountCredentials, IssueRequest, RevokeAccess, RevokeRequest
 from microos.auth._policy import AccessPolicy
-from microos.auth._relay import RelayedOperation
+from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import RejectedError, UnauthorizedError
 
 
@@ -75,9 +75,9 @@ class Auth(Handle):
         self.logins = Logins(kernel, driver, self.accounts)
         self.cluster = ClusterCredentials(kernel)
         self._revoke = RelayedOperation(
-            kernel, "revoke", RevokeRequest, bool, self._revoke_here, idempotent=True
+            kernel, "auth.revoke", RevokeRequest, bool, self._revoke_here, idempotent=True
         )
-        self._rotate = RelayedOperation(kernel, "rotate", bool, bool, self._rotate_here)
+        self._rotate = RelayedOperation(kernel, "auth.rotate", bool, bool, self._rotate_here)
 
     async def issue(
         self,

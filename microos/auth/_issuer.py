@@ -33,7 +33,7 @@ from microos.auth._messages import (
     TokenStatus,
 )
 from microos.auth._rejections import RejectionAuditor
-from microos.auth._relay import RelayedOperation
+from microos._cluster.consensus.relay import RelayedOperation
 from microos.auth._secrets import SecretChecker
 from microos.errors import (
     LimitError,
@@ -115,10 +115,10 @@ class TokenIssuer:
         """Verifies the tokens of the external provider, if one is configured."""
         self._secrets = secrets
         self._issue = RelayedOperation(
-            kernel, "issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
+            kernel, "auth.issue", IssueRequest, Token, self._authenticate_and_issue, idempotent=True
         )
         self._confirm = RelayedOperation(
-            kernel, "confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
+            kernel, "auth.confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
         )
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf

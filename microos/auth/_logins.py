@@ -31,7 +31,7 @@ from microos.auth._messages import (
     RefreshRequest,
 )
 from microos.auth._names import normalize_name
-from microos.auth._relay import RelayedOperation
+from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 
 VERIFIER = re.compile(r"[A-Za-z0-9._~-]{43,128}")
@@ -78,16 +78,16 @@ class Logins(Handle):
         self._machine = driver.log.machine
         self._accounts = accounts
         self._client_scopes: RelayedOperation[ClientRequest, list[str]] = RelayedOperation(
-            kernel, "client", ClientRequest, list[str], self._client_scopes_here, idempotent=True
+            kernel, "auth.client", ClientRequest, list[str], self._client_scopes_here, idempotent=True
         )
         self._authorize = RelayedOperation(
-            kernel, "authorize", AuthorizeRequest, str, self._authorize_here
+            kernel, "auth.authorize", AuthorizeRequest, str, self._authorize_here
         )
         self._exchange = RelayedOperation(
-            kernel, "exchange", ExchangeRequest, Token, self._exchange_here
+            kernel, "auth.exchange", ExchangeRequest, Token, self._exchange_here
         )
         self._refresh = RelayedOperation(
-            kernel, "refresh", RefreshRequest, Token, self._refresh_here
+            kernel, "auth.refresh", RefreshRequest, Token, self._refresh_here
         )
 
     async def client_scopes(self, client: str, redirect: str) -> list[str]:

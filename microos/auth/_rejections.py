@@ -19,7 +19,7 @@ from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._messages import RecordRejection, Rejection, RejectionAction, TokenProblem
-from microos.auth._relay import RelayedOperation
+from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import MicroosError
 
 INTERVAL = 60.0
@@ -37,7 +37,7 @@ class RejectionAuditor:
         self._log = log
         self._pending: dict[Kind, RecordRejection | None] = {}
         """The next record of each kind that has occurred within the last interval."""
-        self._report = RelayedOperation(kernel, "report", Rejection, bool, self._reported)
+        self._report = RelayedOperation(kernel, "auth.report", Rejection, bool, self._reported)
 
     def record(self, action: RejectionAction, target: str, details: str) -> None:
         """Add a record to `node.auth.audit()` soon. Call this method in the node's thread.

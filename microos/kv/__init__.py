@@ -12,9 +12,7 @@ if TYPE_CHECKING:
     from microos.kv._iterators import KeyWatch, Scan
     from microos.kv._kv import Kv, KvStatistics
     from microos.kv._losses import DataLoss
-    from microos.kv._memcached import MemcachedBuckets
     from microos.kv._memory_bucket import MemoryBuckets
-    from microos.kv._redis import RedisBuckets
 
 __all__ = [
     "Bucket",
@@ -27,9 +25,7 @@ __all__ = [
     "KeyWatch",
     "Kv",
     "KvStatistics",
-    "MemcachedBuckets",
     "MemoryBuckets",
-    "RedisBuckets",
     "Scan",
     "Version",
 ]

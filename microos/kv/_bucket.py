@@ -13,7 +13,7 @@ Writes with `if_absent` or `if_version` are linearizable across all nodes.
 
 `Bucket` validates arguments and encodes and decodes values. Subclasses implement the storage of
 entries (`ring/entry.py`): `RingBucket` stores them in the cluster's memory, `DurableBucket` in the
-Raft log, and `ServerBucket` on an external server such as Redis.
+Raft log, and `EngineBucket` on an external server such as Redis.
 """
 
 from __future__ import annotations
@@ -778,6 +778,20 @@ class Bucket(Handle, Generic[T]):
 
     async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
+
+    def _reject_version(self, version: Version | None) -> None:
+        """Reject an idempotent retry, which relies on the ring's ordering of versions."""
+        if version is not None:
+            raise RejectedError(
+                f"bucket {self.name!r}: the version argument is not supported with an external "
+                "backend; use if_version for a conditional write"
+            )
+
+    def _invalidate(self, keys: Iterable[bytes]) -> None:
+        """Drop keys from the near cache, if the bucket can have one."""
+
+    def _invalidate_prefix(self, prefix: bytes) -> None:
+        """Like `_invalidate`, for all keys that start with `prefix`."""
 
     def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
         return (

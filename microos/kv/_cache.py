@@ -39,7 +39,6 @@ from microos._base.types import Version
 from microos._cluster.kernel import Kernel
 from microos.errors import ConflictError, MicroosError, UnauthorizedError
 from microos.kv._bucket import Bucket, Item
-from microos.kv._ring_bucket import RingBucket
 
 if TYPE_CHECKING:
     from microos.kv._near_cache import NearCachedBucket
@@ -69,7 +68,7 @@ class ResultCache(msgspec.Struct, eq=False):
     kernel: Kernel
     name: str
     values: Bucket[bytes]
-    claims: RingBucket[bytes]
+    claims: Bucket[bytes]
     ttl: float
     timeout: float
     _reported: set[type] = set()

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -73,6 +73,9 @@ from microos.ring.messages import (
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
+if TYPE_CHECKING:
+    from microos.kv._engine_bucket import BucketEngines
+
 BUDGET_MAX_MS = 3_600_000
 """An operation ends after this many milliseconds, however long the client is prepared to wait."""
 
@@ -80,7 +83,8 @@ BUDGET_MAX_MS = 3_600_000
 class StoreGateway:
     """Serves the in-memory store to untrusted clients."""
 
-    def __init__(self, kernel: Kernel, driver: StoreDriver, durable: DurableNames) -> None:
+    def __init__(self, kernel: Kernel, driver: StoreDriver, durable: DurableNames, engines: BucketEngines | None) -> None:
+        self._engines = engines
         self._kernel = kernel
         self._access = kernel.access
         self._driver = driver
@@ -112,6 +116,8 @@ class StoreGateway:
         bucket = bucket_of(name)
         for operation in operations:
             self._access.require(operation, bucket)
+        if self._engines is not None:
+            self._engines.require_embedded(bucket)
         if bucket in self._durable.names:
             raise durable_bucket_error(bucket)
         return _slot_of(name)
@@ -181,7 +187,9 @@ class StoreGateway:
                 options |= {"ttl_ms": ttl_ms, "version": None, "flags": EVICTABLE * is_evictable}
                 return lambda core, now: core.put(slot, name, value, now=now, **options)
             case DelegatedScan(prefix, after):
-                self._access.require("kv.read", bucket_of(prefix, is_prefix=True))
+                self._access.require("kv.read", bucket := bucket_of(prefix, is_prefix=True))
+                if self._engines is not None:
+                    self._engines.require_embedded(bucket)
                 return lambda core, now: core.scan(
                     prefix, after, deadline=options["deadline"], now=now
                 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import msgspec
 
@@ -29,6 +29,9 @@ from microos.kv._ring_bucket import (
 )
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
+
+if TYPE_CHECKING:
+    from microos.kv._engine_bucket import BucketEngines
 
 T = TypeVar("T")
 
@@ -97,8 +100,10 @@ class Kv(Handle):
         durable: DurableStore,
         losses: DataLossMachine,
         timeout: float,
+        engines: BucketEngines | None = None,
     ) -> None:
         self._kernel = kernel
+        self._engines = engines
         self._driver = driver
         self._timeout = timeout
         self._durable = durable
@@ -149,6 +154,11 @@ class Kv(Handle):
         bucket that already contains in-memory keys. They raise `RejectedError` with the reason
         `no_data_dir` if the bucket is durable but the voters have no data directory.
 
+        If the `kv.backend` or `kv.backends` setting assigns the name to Redis or memcached, the
+        bucket is stored there. Operations on a durable bucket then raise `RejectedError` with the
+        reason `not_durable` unless the server persists every write, and `consistency` and
+        `near_cache` have no effect, because every read goes to the key's primary.
+
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
                 Names that start with `microos.` or `microos:` are reserved for the platform.
@@ -186,6 +196,13 @@ class Kv(Handle):
                 "quorum of in-memory replicas must confirm each cached value; omit one of the two"
             )
         options = BucketOptions(name, type, ttl, consistency, self._timeout)
+        if self._engines is not None and self._engines.is_external(name):
+            return self._engines.bucket(options, durable, evict, near_cache)
+        return self._embedded_bucket(options, durable, evict, near_cache)
+
+    def _embedded_bucket(
+        self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
+    ) -> Bucket[Any]:
         if durable:
             return DurableBucket(options, self._kernel, self._driver, self._durable)
         shared = self._driver, self._kernel.access, self._durable.declared, self._near
@@ -216,10 +233,16 @@ class Kv(Handle):
     def is_durable(self, name: str) -> bool:
         """Return whether a bucket is durable, according to this node's copy of the cluster state.
 
+        This is false for a bucket on an external engine, whose durability depends on the server.
+
         Args:
             name: The bucket's name.
         """
-        return name in self._durable.declared.names
+        return name in self._durable.declared.names and not self._is_external(name)
+
+    @any_thread
+    def _is_external(self, name: str) -> bool:
+        return self._engines is not None and self._engines.is_external(name)
 
     async def durable_usage(self, *, timeout: float | None = None) -> DurableUsage:
         """Return the key count, size and quota of all durable buckets combined.
@@ -250,7 +273,8 @@ class Kv(Handle):
     def _cache(self, name: str, ttl: float, timeout: float, near_cache: bool) -> ResultCache:
         """Return the result cache for a `microos.cached` function. Thread-safe."""
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
-        claims = cast(RingBucket[bytes], self.bucket(name, bytes))
+        # A claim must not be evicted from the ring. An engine decides for itself what to evict.
+        claims = self.bucket(name, bytes, evict=self._is_external(name))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
     def _internal_bucket(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
@@ -277,7 +301,7 @@ class Kv(Handle):
         return self._kernel.ring.current()[0]
 
     async def buckets(self, *, timeout: float | None = None) -> list[str]:
-        """Return the sorted names of all non-empty buckets, whether durable or in-memory.
+        """Return the sorted names of all non-empty buckets, wherever they are stored.
 
         The result omits buckets that this application isn't authorized to read. It is limited to
         100 names, because finding each bucket may require a request to every replica owner.
@@ -293,6 +317,8 @@ class Kv(Handle):
         durable: Iterable[str] = self._durable.declared.names
         if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
             durable = (await self._durable.usage(deadline)).buckets
+        if self._engines is not None:
+            found += await self._engines.find_buckets(self._resolve_timeout(timeout))
         return sorted({*found, *self._visible(durable)})[:BUCKETS_MAX]
 
     def _visible(self, buckets: Iterable[str]) -> tuple[str, ...]:

@@ -300,7 +300,7 @@ class ReplicaState(Struct):
 class KeyPlacement(Struct):
     key: str
     slot: int | None
-    """The key's slot, or null in a durable bucket, which is replicated to the Raft voters."""
+    """The key's slot, or null if the key is stored in the Raft log or on an external engine."""
     replicas: list[ReplicaState]
     """The replica set, with the primary first."""
 
@@ -329,7 +329,9 @@ async def list_keys(
                 page.next = page.entries[-1].key
                 break
             placement = KeyPlacement(key, None, voters)
-            if not node.kv.is_durable(bucket):
+            if node.kv._is_external(bucket):
+                placement.replicas = []
+            elif not node.kv.is_durable(bucket):
                 placement.slot = slot_of(seed_of(bucket), key.encode())
                 owners = ring.current(placement.slot)
                 placement.replicas = [

@@ -39,6 +39,7 @@ class RelayedOperation(Generic[Q, R]):
     """An operation that an untrusted client sends to a member, and other nodes run themselves.
 
     Args:
+        name: The endpoint's name, without `microos.`.
         handler: Takes the request and a timeout in seconds. It must authorize the current actor.
         idempotent: Whether the request may be repeated if its outcome is unknown.
     """
@@ -55,7 +56,7 @@ class RelayedOperation(Generic[Q, R]):
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._endpoint = f"microos.auth.{name}"
+        self._endpoint = f"microos.{name}"
         self._decode_request: Decoder[Q] = Decoder(request_type)
         self._decode_response: Decoder[R] = Decoder(response_type)
         self._handler = handler

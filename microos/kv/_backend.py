@@ -1,0 +1,70 @@
+"""What a Redis or memcached adapter provides: blocking operations on batches of keys.
+
+An adapter never repeats a write that the server may have applied. It reports each operation's
+outcome separately, because a batch combines the operations of unrelated callers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+import msgspec
+
+from microos.errors import MicroosError, UnavailableError, UncertainError
+
+KEY_PREFIX = "microos:kv:"
+"""Separates buckets from the server's other keys, unless the URL has a `prefix` option."""
+
+
+class BackendWrite(msgspec.Struct, frozen=True):
+    """Stores a value, or deletes the key if `value` is None."""
+
+    name: bytes
+    value: bytes | None
+    version: bytes
+    ttl_ms: int | None
+    """The TTL, 0 for no expiry, or None to keep the expiry of the value that `condition` names."""
+    condition: bytes | None
+    """The version that the key must have, where `NO_VERSION` stands for an absent key."""
+
+
+BackendOperation = bytes | BackendWrite
+"""A write, or the name of a key to read."""
+
+BackendResult = bytes | MicroosError | None
+"""A read's entry in wire format (`ring/entry.py`) or None, a write's version, or an error."""
+
+
+class BucketBackend(Protocol):
+    """A client for one engine. Its methods block, and must be thread-safe."""
+
+    volatility: str | None
+    """Why the engine may lose acknowledged writes: empty if it won't, and None until probed."""
+    evicts: bool
+    """Whether the engine evicts values when it is short of memory."""
+
+    def probe(self) -> None:
+        """Check the engine as `EngineMonitor.add` describes, and update the attributes."""
+
+    def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
+        """Run independent operations in any order, and return their results in the given order."""
+
+    def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
+        """Yield batches of the names that start with `prefix`, unordered and with duplicates."""
+
+    def close(self) -> None:
+        """Close the idle connections."""
+
+
+def connection_error(server: str, cause: object, *, may_have_written: bool = False) -> MicroosError:
+    """Return the error for an operation that got no response from `server`."""
+    text = f"{server}: {str(cause).rstrip('.') or type(cause).__name__}"
+    if may_have_written:
+        return UncertainError(
+            f"{text}; the write may have been applied, so read the key to verify",
+            reason="connection_lost",
+        )
+    return UnavailableError(
+        f"{text}; check that the server is running and reachable", reason="connection_lost"
+    )

@@ -1,0 +1,312 @@
+"""Runs bucket requests on an external engine, pipelining those that are in flight together.
+
+    caller's loop or thread ─▶ queue ─▶ worker: one batch, one round trip ─▶ engine
+                 ▲                        │
+                 └── one wakeup per batch ┘
+
+The client libraries block, and one implementation has to serve asyncio, trio and threads, so a few
+worker threads do all the I/O. A worker takes everything that is queued, which under load amortizes
+both the thread switch and the round trip over dozens of operations.
+
+A version is the Unix time in microseconds followed by 64 random bits. Versions are therefore never
+reused, even after a key has been deleted or the engine has lost its data.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from random import Random
+from typing import Annotated, Any
+
+import msgspec
+import trio
+from msgspec import Meta
+
+from microos._base import limits
+from microos._base.extras import missing_extra
+from microos._base.scheduler import Waiter
+from microos._cluster.data_path.calls import DataPath
+from microos._cluster.kernel import Kernel
+from microos.errors import (
+    MicroosError,
+    OverloadedError,
+    RejectedError,
+    SettingsError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._backend import BackendOperation, BackendResult, BackendWrite, BucketBackend
+from microos.kv._coordinator import stopped_error
+from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE
+
+_logger = logging.getLogger("microos.kv")
+
+WORKERS = 4
+"""The threads that read and write keys, each with at most one connection per server."""
+
+SCAN_WORKERS = 2
+"""Scans are slow, so they have their own threads and never delay other operations."""
+
+_Key = Annotated[bytes, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
+_Prefix = Annotated[bytes, Meta(max_length=limits.KV_KEY_MAX)]
+_Value = Annotated[bytes, Meta(max_length=limits.KV_VALUE_MAX)]
+
+
+class _BucketRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The constraints on a request's fields apply when it comes from an untrusted client."""
+
+    bucket: Annotated[str, Meta(max_length=limits.KV_BUCKET_LENGTH)]
+    is_durable: bool
+
+
+class EngineRead(_BucketRequest, frozen=True):
+    """Returns each key's entry, or None."""
+
+    keys: Annotated[Sequence[_Key], Meta(max_length=limits.KV_BULK_KEYS)]
+
+
+class EngineWrite(_BucketRequest, frozen=True):
+    """Returns each key's new version. The fields are those of `BackendWrite`."""
+
+    values: Annotated[Sequence[tuple[_Key, _Value | None]], Meta(max_length=limits.KV_BULK_KEYS)]
+    ttl_ms: Annotated[int, Meta(ge=0, le=EXPIRY_MAX)] | None
+    condition: Annotated[bytes, Meta(min_length=VERSION_SIZE, max_length=VERSION_SIZE)] | None
+    is_evictable: bool
+
+
+class EngineScan(_BucketRequest, frozen=True):
+    """Returns the first keys in order or, if `bucket` is empty, the names of the buckets."""
+
+    prefix: _Prefix
+    after: _Prefix
+    limit: Annotated[int, Meta(ge=1, le=limits.KV_ENGINE_RELAYED_PAGE)]
+
+
+EngineRequest = EngineRead | EngineWrite | EngineScan
+
+
+class _Job:
+    """A request that a caller is waiting for."""
+
+    __slots__ = ("is_abandoned", "post", "request", "ticket", "waiter")
+
+    def __init__(
+        self, request: Any, waiter: Waiter[Any], post: Callable[[Callable[[], object]], None]
+    ) -> None:
+        self.request = request
+        self.waiter = waiter
+        self.post = post
+        self.is_abandoned = False
+        self.ticket = {0: True}
+        """Atomically taken by a worker that starts the request, or by a caller that gives up."""
+
+    def abandon(self) -> bool:
+        """Stop waiting, and return whether the request is certain never to be sent."""
+        self.is_abandoned = True
+        return self.ticket.pop(0, False)
+
+
+class BucketEngine:
+    """One node's connection to the engine that a URL names.
+
+    Raises:
+        SettingsError: If the URL is invalid, or its extra isn't installed.
+    """
+
+    read_max = limits.KV_BULK_KEYS
+    page_max = limits.KV_ENGINE_PAGE
+
+    def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
+        self._kernel = kernel
+        self._setting = setting
+        self.backend = _open_backend(setting, url, kernel.settings.kv.timeout)
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._scans: SimpleQueue[_Job | None] = SimpleQueue()
+        self._is_closed = False
+        self._has_reported_eviction = False
+        kernel.tasks.on_start(self._run_workers)
+
+    async def _run_workers(self) -> None:
+        try:
+            for work in [self._work] * WORKERS + [self._work_on_scans] * SCAN_WORKERS:
+                threading.Thread(target=work, name="microos-kv-engine", daemon=True).start()
+            await trio.sleep_forever()
+        finally:
+            self._is_closed = True
+            for queue in [self._jobs] * WORKERS + [self._scans] * SCAN_WORKERS:
+                queue.put(None)
+
+    async def run(
+        self, path: DataPath | None, request: EngineRequest, wait: float
+    ) -> list[BackendResult]:
+        """Run a request from a data path or the node's thread, and return each key's result."""
+        kernel, backend = self._kernel, self.backend
+        kernel.tasks.portal.check_process()
+        if self._is_closed:
+            raise stopped_error()
+        if request.is_durable and backend.volatility != "":
+            raise self._volatile_error(request.bucket)
+        if backend.evicts and isinstance(request, EngineWrite) and not request.is_evictable:
+            self._report_eviction(request.bucket)
+        queue = self._scans if isinstance(request, EngineScan) else self._jobs
+        if queue.qsize() >= limits.KV_ENGINE_QUEUE_MAX:
+            raise OverloadedError(
+                f"too many operations are waiting for {self._setting}; reduce concurrency"
+            )
+        scheduler = kernel.calls.scheduler if path is None else path.scheduler
+        post = kernel.tasks.portal.post if path is None else scheduler.call_threadsafe
+        job = _Job(request, scheduler.waiter(), post)
+        cancel_timer = scheduler.call_at(scheduler.now() + wait, partial(self._expire, job, wait))
+        queue.put(job)
+        try:
+            results: list[BackendResult] = await job.waiter.wait(job.abandon)
+        finally:
+            cancel_timer()
+        return results
+
+    def _expire(self, job: _Job, wait: float) -> None:
+        if job.is_abandoned or job.waiter.is_settled:
+            return
+        text = f"bucket {job.request.bucket!r}: {self._setting} didn't respond within {wait:g} s"
+        error: MicroosError = UnavailableError(f"{text}; check the server, or allow more time")
+        if not job.abandon() and isinstance(job.request, EngineWrite):
+            error = UncertainError(f"{text}; the write may still be applied, so read the key")
+        job.waiter.settle(error)
+
+    def _volatile_error(self, bucket: str) -> MicroosError:
+        if self.backend.volatility is None:
+            return UnavailableError(
+                f"bucket {bucket!r}: {self._setting} hasn't been reachable since this node "
+                "started, so its persistence is unverified; check the server"
+            )
+        return RejectedError(
+            f"bucket {bucket!r} is durable, but {self._setting} may lose its data: "
+            f"{self.backend.volatility}. Keep the bucket in the cluster with kv.backends, or add "
+            "`?durable=true` to a Redis URL to accept the server's persistence as it is",
+            reason="not_durable",
+        )
+
+    def _report_eviction(self, bucket: str) -> None:
+        if not self._has_reported_eviction:
+            self._has_reported_eviction = True
+            _logger.warning(
+                "%s evicts values when it is full, even from buckets without evict=True, such as "
+                "%r; to reject writes instead, set `maxmemory-policy noeviction` in Redis, or "
+                "start memcached with -M",
+                self._setting,
+                bucket,
+            )
+
+    # The worker threads.
+
+    def _work(self) -> None:
+        random = Random()  # Applications may give the global generator a fixed seed.
+        job = self._jobs.get()
+        while job is not None:
+            ends: list[tuple[_Job, int]] = []
+            operations: list[BackendOperation] = []
+            with suppress(Empty):
+                while job is not None:
+                    if job.ticket.pop(0, False):
+                        operations += _operations_of(job.request, random)
+                        ends.append((job, len(operations)))
+                    if len(operations) >= limits.KV_BULK_KEYS:
+                        break
+                    job = self._jobs.get_nowait()
+            self._execute(operations, ends)
+            job = job and self._jobs.get()
+        self.backend.close()
+
+    def _execute(self, operations: list[BackendOperation], ends: list[tuple[_Job, int]]) -> None:
+        try:
+            results = self.backend.execute(operations)
+        except Exception as error:  # A surprise from the library must not kill the worker.
+            results = [self._internal_error(error, isinstance(each, bytes)) for each in operations]
+        finished: dict[Any, list[tuple[_Job, object]]] = {}
+        start = 0
+        for job, end in ends:
+            finished.setdefault(job.post, []).append((job, results[start:end]))
+            start = end
+        for post, outcomes in finished.items():
+            post(partial(_settle, outcomes))
+
+    def _work_on_scans(self) -> None:
+        while (job := self._scans.get()) is not None:
+            outcome: object
+            try:
+                outcome = self._scan(job) if job.ticket.pop(0, False) else []
+            except MicroosError as error:
+                outcome = error
+            except Exception as error:
+                outcome = self._internal_error(error, is_read=True)
+            job.post(partial(_settle, [(job, outcome)]))
+        self.backend.close()
+
+    def _scan(self, job: _Job) -> list[bytes]:
+        """Return a page of keys. Engines list keys in no order, so each page takes a full pass."""
+        request: EngineScan = job.request
+        head = _prefix_of(request.bucket) if request.bucket else b""
+        found: set[bytes] = set()
+        for names in self.backend.scan(head + request.prefix):
+            if job.is_abandoned:
+                break
+            keys = (name[len(head) :] for name in names) if head else map(_bucket_of, names)
+            found.update(key for key in keys if key > request.after)
+            if len(found) > 2 * request.limit:
+                found = set(sorted(found)[: request.limit])
+        return sorted(found)[: request.limit]
+
+    def _internal_error(self, error: Exception, is_read: bool) -> MicroosError:
+        kind = UnavailableError if is_read else UncertainError
+        failure = kind(f"{self._setting}: the client library failed with {error!r}")
+        failure.__cause__ = error
+        return failure
+
+
+def _settle(outcomes: list[tuple[_Job, object]]) -> None:
+    for job, outcome in outcomes:
+        if not job.is_abandoned:
+            job.waiter.settle(outcome)
+
+
+def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterator[BackendOperation]:
+    head = _prefix_of(request.bucket)
+    if isinstance(request, EngineRead):
+        return (head + key for key in request.keys)
+    stamp = (time.time_ns() // 1000).to_bytes(8)
+    return (
+        BackendWrite(head + key, value, stamp + random.randbytes(8), request.ttl_ms, request.condition)
+        for key, value in request.values
+    )
+
+
+def _prefix_of(bucket: str) -> bytes:
+    """Return the start of a bucket's names, which have the conventional form `BUCKET:KEY`."""
+    return bucket.encode().replace(b"%", b"%25").replace(b":", b"%3A") + b":"
+
+
+def _bucket_of(name: bytes) -> bytes:
+    return name.partition(b":")[0].replace(b"%3A", b":").replace(b"%25", b"%")
+
+
+def _open_backend(setting: str, url: str, timeout: float) -> BucketBackend:
+    extra = "memcached" if url.startswith("memcached:") else "redis"
+    kind: Any
+    try:
+        if extra == "memcached":
+            from microos.kv._memcached import MemcachedBackend as kind
+        else:
+            from microos.kv._redis import RedisBackend as kind
+    except ImportError as error:
+        raise SettingsError([missing_extra(f"{setting}: this backend", extra)]) from error
+    try:
+        backend: BucketBackend = kind(url, timeout)
+    except ValueError:  # The exception's message may contain part of the password.
+        raise SettingsError([f"{setting}: invalid URL; expected {kind.syntax}"]) from None
+    return backend

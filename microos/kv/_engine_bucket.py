@@ -1,0 +1,416 @@
+"""Buckets that the `kv.backend` and `kv.backends` settings assign to an external engine.
+
+    trusted node       bucket ─▶ authorize ─────────────────────────────────▶ `BucketEngine`
+    untrusted client   bucket ─▶ `RelayedEngine` ─▶ a member: authorize ─▶ its `BucketEngine`
+
+An untrusted client never connects to an engine, because the credentials would let it bypass the
+policy. Its settings only tell it which buckets to relay. The platform's own buckets always stay in
+the cluster, so that monitoring keeps working while an engine is down.
+
+Updates are compare-and-set loops (`_cluster/combiner.py`), and watches poll.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial
+from itertools import count
+from typing import Any, TypeVar
+
+import msgspec
+
+from microos._base import limits
+from microos._base.backoff import Backoff
+from microos._base.exceptions import error_from_name, public_error_name
+from microos._base.handle import Executor, in_caller, in_node, run_inline
+from microos._base.types import Version
+from microos._cluster.combiner import CONTENDED
+from microos._cluster.consensus.relay import RelayedOperation
+from microos._cluster.data_path.calls import DataPath
+from microos._cluster.kernel import Kernel
+from microos._security.access import RESERVED_PREFIXES
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    RejectedError,
+    RemoteProtocolError,
+    SettingsError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._backend import BackendResult
+from microos.kv._bucket import Bucket, BucketOptions, batches, is_visible, require_access
+from microos.kv._driver import StoreDriver
+from microos.kv._engine import BucketEngine, EngineRead, EngineRequest, EngineScan, EngineWrite
+from microos.ring.conditional_write import conflict
+from microos.ring.entry import (
+    NO_VERSION,
+    VERSION_SIZE,
+    expiry_of,
+    is_tombstone,
+    value_of,
+    version_of,
+    version_to_int,
+)
+from microos.ring.scan import ScanPage
+
+T = TypeVar("T")
+
+_logger = logging.getLogger("microos.kv")
+
+WATCH_BACKOFF = Backoff(0.005, 0.5)
+"""The delays between a watch's polls. They start short, because `cached` waits for loads this way."""
+
+
+class RelayedFailure(msgspec.Struct, frozen=True, array_like=True):
+    """The error of one key in a relayed request."""
+
+    name: str
+    message: str
+    reason: str
+    found: bytes = NO_VERSION
+    """The key's version, if the error is a conflict."""
+
+
+RelayedResults = list[bytes | RelayedFailure | None]
+
+
+class BucketEngines:
+    """Assigns a node's buckets to engines, and serves those buckets to untrusted clients.
+
+    Raises:
+        SettingsError: If a backend is invalid.
+    """
+
+    def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
+        self.kernel = kernel
+        self.driver = driver
+        self._has_reported_near_cache = False
+        settings, relayed = kernel.settings.kv, RelayedEngine(kernel, self._serve)
+        items = [item.partition("=") for item in settings.backends]
+        items.sort(key=lambda item: ("*" in item[0], -len(item[0].replace("*", ""))))
+        routes = [(f"kv.backends[{pattern!r}]", pattern, url) for pattern, _, url in items]
+        self._routes: list[tuple[str, BucketEngine | RelayedEngine | None]] = []
+        engines: dict[str, BucketEngine] = {}
+        for setting, pattern, url in [*routes, ("kv.backend", "*", settings.backend or "cluster")]:
+            engine: BucketEngine | RelayedEngine | None = None if url == "cluster" else relayed
+            if engine is not None and not kernel.local.is_untrusted:
+                if url == "member":
+                    problem = "only an untrusted client goes through a member; give the URL"
+                    raise SettingsError([f"{setting}: {problem}"])
+                engine = engines[url] = engines.get(url) or BucketEngine(kernel, setting, url)
+                kernel.engines.add(setting, url, engine.backend.probe)
+            self._routes.append((pattern.replace("[", "[[]").replace("?", "[?]"), engine))
+
+    def engine_of(self, bucket: str) -> BucketEngine | RelayedEngine | None:
+        """Return the engine that stores a bucket, or None if the cluster does."""
+        if isinstance(bucket, str) and not bucket.startswith(RESERVED_PREFIXES):
+            for pattern, engine in self._routes:
+                if fnmatchcase(bucket, pattern):
+                    return engine
+        return None
+
+    def is_external(self, bucket: str) -> bool:
+        return self.engine_of(bucket) is not None
+
+    def require_embedded(self, bucket: str) -> None:
+        """Reject the request of an untrusted client that expects an external bucket in the ring."""
+        if self.is_external(bucket):
+            raise RejectedError(
+                f"the members store bucket {bucket!r} on an external engine; give this client the "
+                "same kv.backend and kv.backends settings, with `member` in place of each URL",
+                reason="bucket_kind",
+            )
+
+    def bucket(
+        self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
+    ) -> Bucket[Any]:
+        engine = self.engine_of(options.name)
+        assert engine is not None
+        if near_cache and not self._has_reported_near_cache:
+            self._has_reported_near_cache = True
+            _logger.warning(
+                "near_cache=True has no effect on an external engine, so every read of %r goes to "
+                "the server; to cache it, keep the bucket in the cluster with kv.backends",
+                options.name,
+            )
+        return EngineBucket(options, self, engine, durable=durable, evict=evict)
+
+    async def find_buckets(self, wait: float) -> list[str]:
+        """Return the names of the non-empty external buckets that the current actor may read."""
+        request = EngineScan("", False, b"", b"", limits.KV_ENGINE_RELAYED_PAGE)
+        found: list[str] = []
+        for engine in dict.fromkeys(engine for _, engine in self._routes):
+            if engine is not None:
+                keys = _checked(await engine.run(None, request, wait))
+                names = [key.decode(errors="replace") for key in keys]
+                found += [name for name in names if self.engine_of(name) is engine]
+        return [name for name in found if is_visible(self.kernel.access, name)]
+
+    async def _serve(self, request: EngineRequest, wait: float) -> RelayedResults:
+        """Run an untrusted client's request. The client is the current actor."""
+        is_write = isinstance(request, EngineWrite)
+        try:
+            if isinstance(request, EngineScan) and not request.bucket:
+                return [name.encode() for name in await self.find_buckets(wait)]
+            if not request.bucket or "\0" in request.bucket:
+                raise RemoteProtocolError(f"invalid bucket name {request.bucket!r}")
+            operation = "kv.write" if is_write else "kv.read"
+            require_access(self.kernel.access, operation, request.bucket)
+            if (engine := self.engine_of(request.bucket)) is None:
+                raise RejectedError(
+                    f"the members store bucket {request.bucket!r} in the cluster; correct this "
+                    "client's kv.backend and kv.backends settings",
+                    reason="bucket_kind",
+                )
+            if isinstance(request, EngineRead):
+                request = msgspec.structs.replace(request, keys=request.keys[: limits.KV_BATCH_MAX])
+            results = await engine.run(None, request, wait)
+        except (UnavailableError, UncertainError) as error:
+            if error.reason == "stopped":
+                raise
+            # Raising would make the client retry on each member, as if this one had failed.
+            results = [error] * (len(request.values) if isinstance(request, EngineWrite) else 1)
+        packed: RelayedResults = []
+        size = 0
+        for result in results:
+            if isinstance(result, MicroosError):
+                found = result.facts.get("version", 0).to_bytes(VERSION_SIZE)
+                name = public_error_name(result)
+                packed.append(RelayedFailure(name, str(result), result.reason, found))
+            else:
+                packed.append(result)
+                if (size := size + len(result or b"")) > limits.KV_BULK_BYTES:
+                    break  # The client asks for the remaining keys again.
+        return packed
+
+
+class RelayedEngine:
+    """Stands in for every `BucketEngine` on an untrusted client."""
+
+    read_max = limits.KV_BATCH_MAX
+    page_max = limits.KV_ENGINE_RELAYED_PAGE
+
+    def __init__(
+        self, kernel: Kernel, serve: Callable[[EngineRequest, float], Awaitable[RelayedResults]]
+    ) -> None:
+        operation: Any = partial(RelayedOperation, kernel, response_type=RelayedResults)
+        self._reads = operation("kv.engine.read", EngineRead, handler=serve, idempotent=True)
+        # A scan may take longer than an attempt of an idempotent operation.
+        self._others = operation("kv.engine.write", EngineWrite | EngineScan, handler=serve)
+
+    async def run(
+        self, path: DataPath | None, request: EngineRequest, wait: float
+    ) -> list[BackendResult]:
+        call = (self._reads if isinstance(request, EngineRead) else self._others).run(request, wait)
+        try:
+            results: RelayedResults = await (call if path is None else path.scheduler.in_node(call))
+        except UncertainError as error:
+            if isinstance(request, EngineWrite):
+                raise
+            raise UnavailableError(f"the member didn't finish the scan: {error}") from error
+        return [
+            _error_of(request, each) if isinstance(each, RelayedFailure) else each
+            for each in results
+        ]
+
+
+def _error_of(request: EngineRequest, failure: RelayedFailure) -> MicroosError:
+    if isinstance(request, EngineWrite) and failure.name == ConflictError.__name__:
+        return conflict(version_to_int(request.condition or b""), version_to_int(failure.found))
+    return error_from_name(failure.name, failure.message, failure.reason)
+
+
+def _checked(results: list[BackendResult]) -> list[Any]:
+    """Return the results, or raise the first error among them."""
+    for result in results:
+        if isinstance(result, MicroosError):
+            raise result
+    return results
+
+
+class EngineBucket(Bucket[T]):
+    """A bucket on an external engine. Every operation goes to the key's primary."""
+
+    def __init__(
+        self,
+        options: BucketOptions,
+        engines: BucketEngines,
+        engine: BucketEngine | RelayedEngine,
+        *,
+        durable: bool,
+        evict: bool,
+    ) -> None:
+        super().__init__(options)
+        self._kernel = engines.kernel
+        self._driver = engines.driver
+        self._engine = engine
+        self._is_durable = durable
+        self._is_evictable = evict
+
+    def _check(self, operation: str) -> None:
+        if self._kernel.access.guards_data:
+            require_access(self._kernel.access, operation, self.name)
+
+    def _span(self, operation: str) -> Any:
+        driver = self._driver
+        return driver.recorder.span("store", f"{operation} {self.name}", durations=driver.durations)
+
+    def _get_cached(self, key: bytes) -> None:
+        """Miss, because there is no near cache."""
+
+    def _run(self, operation: str, request: EngineRequest, wait: float) -> Awaitable[list[Any]]:
+        return self._kernel.paths.run(self._run_on_path, operation, request, wait)
+
+    async def _run_on_path(
+        self, path: DataPath | None, operation: str, request: EngineRequest, wait: float
+    ) -> list[Any]:
+        with self._span(operation):
+            results = await self._engine.run(path, request, wait)
+            return results if operation == "put_many" else _checked(results)
+
+    def _write_request(
+        self,
+        values: Sequence[tuple[bytes, bytes | None]],
+        ttl_ms: int | None,
+        condition: bytes | None = None,
+    ) -> EngineWrite:
+        is_durable, is_evictable = self._is_durable, self._is_evictable
+        return EngineWrite(self.name, is_durable, values, ttl_ms, condition, is_evictable)
+
+    @in_caller
+    async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
+        self._check("kv.read")
+        entries = await self._run("get", EngineRead(self.name, self._is_durable, (key,)), wait)
+        entry: bytes | None = entries[0]
+        return entry
+
+    @in_caller
+    async def _read_all(
+        self, keys: Sequence[bytes], consistency_one: bool, wait: float
+    ) -> Sequence[bytes | None]:
+        self._check("kv.read")
+        entries: list[bytes | None] = []
+        while batch := keys[len(entries) : len(entries) + self._engine.read_max]:
+            request = EngineRead(self.name, self._is_durable, batch)
+            entries += await self._run("get_many", request, wait)
+        return entries
+
+    @in_caller
+    async def _write(
+        self,
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int,
+        *,
+        condition: Version | None,
+        version: Version | None,
+        consistency_one: bool,
+        wait: float,
+    ) -> Version:
+        self._check("kv.write")
+        self._reject_version(version)
+        required = None if condition is None else condition.to_bytes(VERSION_SIZE)
+        request = self._write_request(((key, value),), ttl_ms, required)
+        (written,) = await self._run("delete" if value is None else "put", request, wait)
+        return version_to_int(written)
+
+    @in_caller
+    async def _write_all(
+        self, values: Sequence[tuple[bytes, bytes]], ttl_ms: int, consistency_one: bool, wait: float
+    ) -> Sequence[Version | MicroosError]:
+        self._check("kv.write")
+        results: list[Any] = []
+        for batch, _ in batches(values, limits.KV_BULK_BYTES):
+            try:
+                results += await self._run("put_many", self._write_request(batch, ttl_ms), wait)
+            except MicroosError as error:
+                results += [error] * len(batch)
+        return [version_to_int(each) if isinstance(each, bytes) else each for each in results]
+
+    @in_caller
+    async def _read_modify_write(
+        self, key: bytes, change: Callable[[bytes | None], bytes], wait: float, run: Executor
+    ) -> None:
+        self._check("kv.write")
+        self._check("kv.read")
+        driver, deadline = self._driver, self._driver.deadline_after(wait)
+        # Updates share a write only if that write suits them all.
+        queue = (self.name, key, self._is_durable)
+
+        async def update(path: DataPath | None) -> Exception | None:
+            target = _EngineUpdateTarget(self, path, key)
+            if path is not None:
+                return await driver.updates.try_uncontended(queue, target, change, wait)
+            left = deadline - driver.deadline_after(0.0)
+            await driver.updates.update(queue, target, change, left, run=run)
+            return None
+
+        # A thread that ran the application's function itself couldn't give up at the deadline.
+        outcome = await self._kernel.paths.run(update, needs_loop=run is not run_inline)
+        if outcome is CONTENDED:
+            await in_node(update(None))
+        elif outcome is not None:
+            raise outcome
+
+    async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+        self._check("kv.read")
+        limit = self._engine.page_max
+        request = EngineScan(self.name, self._is_durable, prefix, after, limit)
+        keys = await self._run("scan", request, wait)
+        return ScanPage(keys, len(keys) < limit)
+
+    async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        request = EngineRead(self.name, self._is_durable, (key,))
+        with suppress(UnavailableError):  # The watch's next read fails too, and is retried.
+            for polls in count():
+                await self._sleep(WATCH_BACKOFF.delay(polls))
+                self._check("kv.read")
+                (entry,) = _checked(await self._engine.run(None, request, self._timeout))
+                if _live_version(entry) != _live_version(known):
+                    break
+        return b""
+
+    async def _sleep(self, seconds: float) -> None:
+        await self._driver.sleep(seconds)
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self.name} external>"
+
+
+def _live_version(entry: bytes | None) -> bytes:
+    return NO_VERSION if entry is None or is_tombstone(entry) else version_of(entry)
+
+
+@dataclass(frozen=True)
+class _EngineUpdateTarget:
+    """Adapts one key to the update combiner (`_cluster/combiner.py`), with its entry as state."""
+
+    bucket: EngineBucket[Any]
+    path: DataPath | None
+    key: bytes
+
+    async def _run(self, request: EngineRequest, deadline: float) -> bytes | None:
+        wait = max(0.0, deadline - self.bucket._driver.deadline_after(0.0))
+        result: bytes | None
+        (result,) = await self.bucket._run_on_path(self.path, "update", request, wait)
+        return result
+
+    async def read(self, deadline: float) -> bytes | None:
+        bucket = self.bucket
+        return await self._run(EngineRead(bucket.name, bucket._is_durable, (self.key,)), deadline)
+
+    async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
+        assert after is not None
+        ttl_ms: int | None = expiry_of(after)
+        if ttl_ms and before is not None and ttl_ms == expiry_of(before):
+            ttl_ms = None  # Rewriting the TTL would extend it by the time that the update took.
+        values = ((self.key, value_of(after)),)
+        await self._run(self.bucket._write_request(values, ttl_ms, _live_version(before)), deadline)
+
+    async def release(self) -> None:
+        pass
