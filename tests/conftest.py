@@ -17,6 +17,7 @@ from hypothesis import settings
 from microos import log
 from microos._base.platform import raise_descriptor_limit
 from microos.log import _output as output
+from tests.servers.caches import CACHES, cache_url
 from tests.servers.databases import DATABASES, running
 from tests.servers.programs import extend_path
 
@@ -86,6 +87,20 @@ def _shared(name: str) -> Any:
 postgresql, mariadb, cassandra, opensearch, elasticsearch = map(_shared, DATABASES)
 
 
+def _shared_cache(name: str) -> Any:
+    """Return a fixture that provides the URL of a bucket engine shared by the whole run."""
+
+    @pytest.fixture(scope="session", name=f"{name}_url")
+    def url() -> Iterator[str]:
+        with cache_url(name) as found:
+            yield found
+
+    return url
+
+
+redis_url, valkey_url, redis_cluster_url, memcached_url = map(_shared_cache, CACHES)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark tests that need a database server, and keep tests that share processes on one worker."""
     for item in items:
@@ -94,6 +109,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if name in ("cassandra", "opensearch", "elasticsearch"):
                 item.add_marker(pytest.mark.java)
             item.add_marker(pytest.mark.xdist_group(name))  # Only one worker starts the server.
+        if any(f"{name}_url" in getattr(item, "fixturenames", ()) for name in CACHES):
+            item.add_marker(pytest.mark.srv)
         if item.get_closest_marker("proc") and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))  # Its tests share a cluster.
 

@@ -45,7 +45,7 @@ EXEMPT = {
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
     "event/_redis.py": ("*", "clients of real servers"),
-    "kv/_server_bucket.py": ("*", "clients of real servers"),
+    "kv/_engine.py": ("*", "clients of real servers"),
     "kv/_memory_bucket.py": ("*", "clients of real servers"),
     "kv/_memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),

@@ -258,8 +258,6 @@ def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:
         "RequestsAdapter": "requests",
         "OtlpExporter": "otel",
         "bridge_opentelemetry": "otel",
-        "RedisBuckets": "redis",
-        "MemcachedBuckets": "memcached",
     }
     imports = "".join(f"from {name} import *\n" for name in MODULES)
 

@@ -9,6 +9,7 @@ import msgspec
 
 from microos._base.arguments import require_str
 from microos._base.handle import Handle, any_thread
+from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, SCOPE, check_scope_name
 from microos.auth import _passwords as passwords
@@ -23,7 +24,6 @@ from microos.auth._messages import (
     UpdateAccount,
 )
 from microos.auth._names import require_name
-from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 
@@ -85,7 +85,12 @@ class Accounts(Handle):
         self._log = driver.log
         self._machine = driver.log.machine
         self._authenticate = RelayedOperation(
-            kernel, "auth.authenticate", AccountCredentials, Account, self._check_secret, idempotent=True
+            kernel,
+            "auth.authenticate",
+            AccountCredentials,
+            Account,
+            self._check_secret,
+            idempotent=True,
         )
 
     @any_thread

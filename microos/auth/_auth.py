@@ -20,6 +20,7 @@ from typing import Any
 
 from microos._base.arguments import require_seconds, require_str
 from microos._base.handle import Handle, any_thread
+from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, ADMIN_READ, Identity
 from microos._security.audit import AuditRecord, newest_first
@@ -32,7 +33,6 @@ from microos.auth._log import TIMEOUT
 from microos.auth._logins import Logins, login_of
 from microos.auth._messages import AccountCredentials, IssueRequest, RevokeAccess, RevokeRequest
 from microos.auth._policy import AccessPolicy
-from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import RejectedError, UnauthorizedError
 
 

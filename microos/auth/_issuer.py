@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
+from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.diagnostics import ClusterEstablished
 from microos._cluster.kernel import Kernel
 from microos._security.access import Identity
@@ -33,7 +34,6 @@ from microos.auth._messages import (
     TokenStatus,
 )
 from microos.auth._rejections import RejectionAuditor
-from microos._cluster.consensus.relay import RelayedOperation
 from microos.auth._secrets import SecretChecker
 from microos.errors import (
     LimitError,

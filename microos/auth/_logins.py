@@ -12,6 +12,7 @@ import msgspec
 
 from microos._base.arguments import require_seconds
 from microos._base.handle import Handle
+from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
 from microos.auth import _tokens as tokens
 from microos.auth._accounts import Accounts, require_list
@@ -31,7 +32,6 @@ from microos.auth._messages import (
     RefreshRequest,
 )
 from microos.auth._names import normalize_name
-from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 
 VERIFIER = re.compile(r"[A-Za-z0-9._~-]{43,128}")
@@ -78,7 +78,12 @@ class Logins(Handle):
         self._machine = driver.log.machine
         self._accounts = accounts
         self._client_scopes: RelayedOperation[ClientRequest, list[str]] = RelayedOperation(
-            kernel, "auth.client", ClientRequest, list[str], self._client_scopes_here, idempotent=True
+            kernel,
+            "auth.client",
+            ClientRequest,
+            list[str],
+            self._client_scopes_here,
+            idempotent=True,
         )
         self._authorize = RelayedOperation(
             kernel, "auth.authorize", AuthorizeRequest, str, self._authorize_here

@@ -15,11 +15,11 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import registered_id
+from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
 from microos._security.access import actor, on_behalf_of
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._messages import RecordRejection, Rejection, RejectionAction, TokenProblem
-from microos._cluster.consensus.relay import RelayedOperation
 from microos.errors import MicroosError
 
 INTERVAL = 60.0

@@ -125,7 +125,7 @@ class BucketEngine:
     def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
         self._kernel = kernel
         self._setting = setting
-        self.backend = _open_backend(setting, url, kernel.settings.kv.timeout)
+        self.backend = open_bucket_backend(setting, url, kernel.settings.kv.timeout)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
         self._is_closed = False
@@ -281,7 +281,9 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
         return (head + key for key in request.keys)
     stamp = (time.time_ns() // 1000).to_bytes(8)
     return (
-        BackendWrite(head + key, value, stamp + random.randbytes(8), request.ttl_ms, request.condition)
+        BackendWrite(
+            head + key, value, stamp + random.randbytes(8), request.ttl_ms, request.condition
+        )
         for key, value in request.values
     )
 
@@ -295,7 +297,7 @@ def _bucket_of(name: bytes) -> bytes:
     return name.partition(b":")[0].replace(b"%3A", b":").replace(b"%25", b"%")
 
 
-def _open_backend(setting: str, url: str, timeout: float) -> BucketBackend:
+def open_bucket_backend(setting: str, url: str, timeout: float) -> BucketBackend:
     extra = "memcached" if url.startswith("memcached:") else "redis"
     kind: Any
     try:

@@ -83,7 +83,13 @@ BUDGET_MAX_MS = 3_600_000
 class StoreGateway:
     """Serves the in-memory store to untrusted clients."""
 
-    def __init__(self, kernel: Kernel, driver: StoreDriver, durable: DurableNames, engines: BucketEngines | None) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        driver: StoreDriver,
+        durable: DurableNames,
+        engines: BucketEngines | None,
+    ) -> None:
         self._engines = engines
         self._kernel = kernel
         self._access = kernel.access

@@ -22,7 +22,14 @@ from urllib.parse import parse_qs, urlsplit
 import redis
 from redis.connection import parse_url
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
-from redis.exceptions import AskError, ClusterDownError, MovedError, NoScriptError, ReadOnlyError, TryAgainError
+from redis.exceptions import (
+    AskError,
+    ClusterDownError,
+    MovedError,
+    NoScriptError,
+    ReadOnlyError,
+    TryAgainError,
+)
 
 from microos.errors import LimitError, MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.kv._backend import (

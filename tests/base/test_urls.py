@@ -15,7 +15,7 @@ from microos._telemetry.span_recorder import to_field_value
 from microos.config._sources import UrlReader
 from microos.db._backend import open_backend
 from microos.errors import SettingsError
-from microos.kv import RedisBuckets
+from microos.kv._engine import open_bucket_backend
 from microos.log._formats import ConsoleFormatter, EcsFormatter
 from microos.log._recent import line_of
 from microos.metrics import OtlpExporter
@@ -69,7 +69,10 @@ def test_errors_and_settings_do_not_quote_credentials(rest: str) -> None:
         lambda: Service.external("billing", f"ftp://{rest}"),
         lambda: OtlpExporter(url)._target,
         lambda: OtlpExporter(f"ftp://{rest}"),
-        lambda: RedisBuckets(f"redis://{rest}"),
+        lambda: open_bucket_backend("kv.backend", f"redis://{rest}", 1.0),
+        lambda: open_bucket_backend("kv.backend", f"memcached://{rest}", 1.0),
+        lambda: Settings.local(kv={"backends": {"a": f"redis://{rest}"}}).explain(),
+        lambda: Settings.local(kv={"backends": {"a": f"ftp://{rest}"}}),
         lambda: open_backend(f"sqlite://{rest}", 1),
     ]
     if ":1" in rest:

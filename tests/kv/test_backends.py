@@ -1,40 +1,24 @@
-"""Conformance tests for buckets in the cluster, in memory, on Redis and on memcached."""
+"""Conformance tests for buckets in the cluster and in memory. `test_engines.py` reuses them."""
 
 from __future__ import annotations
 
 import asyncio
-import getpass
-import socket
-import subprocess
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos.errors import ConflictError, RejectedError, UnavailableError
-from microos.kv import _memcached as memcached
+from microos.errors import ConflictError, RejectedError
 from microos.kv import _memory_bucket as memory
-from microos.kv import _redis as redis
 from microos.kv._bucket import Bucket
-from microos.kv._server_bucket import ServerBuckets, _entry, _next_version
 from tests.acceptance.test_kv import ready
-from tests.proc.processes import eventually, free_port
-from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
 
-SERVERS = {
-    "redis": ["redis-server", "--save", "", "--bind", "127.0.0.1", "--port"],
-    "memcached": ["memcached", "-l", "127.0.0.1", "-u", getpass.getuser(), "-p"],
-}
-"""The command line of each server, without the port."""
 
-
-async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> None:
+async def conform(make: Callable[..., Bucket[Any]]) -> None:
     """Check all methods of a bucket."""
     things, others = make("things", int), make("others", str)
     assert await things.get("k") is None
@@ -91,10 +75,26 @@ async def conform(make: Callable[..., Bucket[Any]], *, scans: bool = True) -> No
     assert (await things.put_many(names)).keys() == names.keys()
     assert await things.get_many([*names, "missing"]) == names
     assert await things.get_many([]) == {}
-    if scans:
-        found = [item async for item in things.scan("many ")]
-        assert found == sorted(names.items(), key=lambda item: item[0].encode())
-        assert [key async for key, _ in things.scan("many 7*[")] == ["many 7*[é"]
+    found = [item async for item in things.scan("many ")]
+    assert found == sorted(names.items(), key=lambda item: item[0].encode())
+    assert [key async for key, _ in things.scan("many 7*[")] == ["many 7*[é"]
+
+    # A version is never reused, even for the same value after a deletion or an expiry.
+    versions = [await things.put("again", 1)]
+    await things.delete("again")
+    versions.append(await things.put("again", 1, ttl=0.001))
+    while await things.exists("again"):
+        await things._sleep(0.01)
+    await things.put("again", 1, if_absent=True)
+    for version in versions:
+        with pytest.raises(ConflictError):
+            await things.put("again", 2, if_version=version)
+
+    odd = {b"\0\xff \r\n#%{}": 1, b"long" * 255 + b"1": 2, b"long" * 255 + b"2": 3}
+    await make("a:b", int).put_many(odd)
+    assert [item async for item in make("a:b", int).scan(b"")] == list(odd.items())
+    assert [n async for _, n in make("a:b", int).scan(b"long" * 255 + b"2")] == [3]
+    assert [item async for item in make("a", int).scan(b"")] == []
 
     watch = things.watch("n")
     state = await anext(watch)
@@ -133,69 +133,17 @@ async def test_a_scan_reads_a_limited_number_of_values_at_a_time(
     buckets = memory.MemoryBuckets()
     names = {f"{n:02}": n for n in range(25)}
     await buckets.bucket("things", int).put_many(names)
-    read, sizes = buckets._server.read, []
-
-    def counted(keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        sizes.append(len(keys))
-        return read(keys)
-
-    monkeypatch.setattr(buckets._server, "read", counted)
-
-    assert [item async for item in buckets.bucket("things", int).scan()] == list(names.items())
-    assert sizes == [10, 10, 5]
-
-
-@contextmanager
-def running(name: str) -> Iterator[int]:
-    """Run a server; return its port."""
-    program(SERVERS[name][0])
-    port = free_port()
-    command = [*SERVERS[name], str(port)]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-
-    def is_responding() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    try:
-        eventually(is_responding, f"{name} accepts connections")
-        yield port
-    finally:
-        process.terminate()
-        process.wait()
-
-
-@pytest.mark.srv
-async def test_buckets_on_redis_conform() -> None:
-    with running("redis") as port:
-        buckets = redis.RedisBuckets(f"redis://127.0.0.1:{port}")
-        await conform(buckets.bucket)
-        # The server removes this value later than it expires.
-        things, expired = buckets.bucket("things", int), _entry(_next_version(), encode(1), 1)
-        buckets._server.write([(b"things:late", expired)], 0)
-        while await things.exists("late"):
-            await things._sleep(0.01)
-        assert await things.put("late", 2, if_absent=True)
-        with pytest.raises(ConflictError):
-            await things.put("late", 3, if_absent=True)
-    await fail_without_a_server(buckets)
-
-
-@pytest.mark.srv
-async def test_buckets_on_memcached_conform() -> None:
-    with running("memcached") as port:
-        buckets = memcached.MemcachedBuckets(f"127.0.0.1:{port}")
-        await conform(buckets.bucket, scans=False)
-        with pytest.raises(RejectedError, match="memcached does not support listing keys"):
-            await anext(buckets.bucket("things").scan())
-    await fail_without_a_server(buckets)
-
-
-async def fail_without_a_server(buckets: ServerBuckets) -> None:
     things = buckets.bucket("things", int)
-    for attempt in (things.get("k"), things.incr("k")):
-        with pytest.raises(UnavailableError, match="bucket 'things': "):
-            await attempt
+    read, sizes = things._read_all, []
+
+    def counted(keys: Sequence[bytes], *options: Any) -> Any:
+        sizes.append(len(keys))
+        return read(keys, *options)
+
+    monkeypatch.setattr(things, "_read_all", counted)
+
+    assert [item async for item in things.scan()] == list(names.items())
+    assert sizes == [10, 10, 5]
 
 
 def test_buckets_work_in_asyncio_and_in_threads() -> None:
@@ -217,8 +165,6 @@ def test_buckets_work_in_asyncio_and_in_threads() -> None:
     assert counters.update("k", lambda value: value // 2, initial=0) == 100
     assert list(counters.scan()) == [("k", 100)]
     assert next(counters.watch("k")).value == 100
-    with pytest.raises(ValueError, match="colons are not allowed with an external backend"):
-        buckets.bucket("a:b")
 
 
 def test_iterators_of_buckets_without_a_node_can_be_closed() -> None:
