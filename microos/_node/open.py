@@ -246,6 +246,10 @@ async def _open_system(  # det: closed by its own `async with`
         )
         known_peers = partial(_known_peers, runtime.disk, siblings)
         settings = await choose_host(settings, known_peers, runtime.observe)
+        if settings.trace.zipkin:
+            from microos.trace._export import verify_zipkin  # Most nodes export no traces.
+
+            await runtime.work(partial(verify_zipkin, settings.trace.zipkin))
         if settings.client:
             settings = avoid_seed_port(settings, needs_port=bool(services))
         if siblings is not None:
@@ -304,6 +308,8 @@ async def _open_system(  # det: closed by its own `async with`
                 from microos.trace._export import exporters_of
 
                 node.trace._exporters = exporters_of(settings.trace, runtime.observe)
+                for exporter in node.trace._exporters:
+                    stack.callback(exporter.stop)  # The node stores traces until it has left.
             current.register_node(node._for_application)
             metrics = partial(_metrics_of, node)
             registry._node_sources.append(metrics)
@@ -321,8 +327,6 @@ async def _open_system(  # det: closed by its own `async with`
                 registry._node_sources.remove(metrics)
                 recorders.remove(node._kernel.telemetry.recorder)
                 current.unregister_node(node._for_application)
-                for exporter in node.trace._exporters:
-                    exporter.stop()
                 await node._kernel.shutdown.coordinate()
 
 

@@ -23,6 +23,7 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
 from microos._base.backoff import Backoff
+from microos.errors import UnavailableError
 
 T = TypeVar("T")
 
@@ -52,7 +53,8 @@ class BackgroundSender(Generic[T]):
             called again until a delivery has succeeded.
         capacity: The queue length at which new items are dropped.
         attempts: The maximum number of delivery attempts per item. If this is greater than 1, the
-            sender backs off after each failure.
+            sender backs off after each failure, and attempts that raise `UnavailableError` don't
+            count, so that the queue buffers items for as long as an outage lasts.
         after_fork: Called in a forked child, before the sender is restarted with an empty queue. If
             None, the sender is not restarted in child processes.
     """
@@ -109,7 +111,7 @@ class BackgroundSender(Generic[T]):
 
     def send_now(self, item: T) -> None:
         """Try once to deliver `item` from the calling thread, bypassing the queue."""
-        if not self._attempt(item):
+        if self._attempt(item) is not None:
             self._undelivered += 1
 
     def stop(self) -> None:
@@ -134,28 +136,34 @@ class BackgroundSender(Generic[T]):
     def _run(self) -> None:
         is_last_chance = False
         for item in self._items():
-            for _ in range(self._attempts):
+            remaining = self._attempts
+            while remaining:
                 if self._consecutive_failures and self._attempts > 1:
                     if is_last_chance:  # The destination is down and the process is exiting.
+                        remaining = 0
                         continue
                     delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
                     is_last_chance = self._stopping.wait(delay)
-                if self._attempt(item):
+                error = self._attempt(item)
+                if error is None:
                     break
+                if self._attempts == 1 or not isinstance(error, UnavailableError):
+                    remaining -= 1
             else:
                 self._undelivered += 1
         self.has_exited = True
 
-    def _attempt(self, item: T) -> bool:
+    def _attempt(self, item: T) -> Exception | None:
+        """Deliver an item, and return the exception if that fails."""
         try:
             self._send(item)
         except Exception as error:  # Destinations run third-party code, which can raise anything.
             self._consecutive_failures += 1
             if self._consecutive_failures == 1:
                 self._on_failure(error)
-            return False
+            return error
         self._consecutive_failures = 0
-        return True
+        return None
 
 
 class PeriodicSender(BackgroundSender[None]):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 from typing import Any
 
@@ -21,13 +22,18 @@ class ElasticsearchBackend(SearchEngineBackend):
     """A database in Elasticsearch."""
 
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
+        # The client logs every request and every failure, and the node reports outages itself.
+        is_legacy = elasticsearch.VERSION < (8,)
+        logger = logging.getLogger("elasticsearch" if is_legacy else "elastic_transport")
+        if logger.level == logging.NOTSET:
+            logger.setLevel(logging.ERROR)
         scheme = "https" if address.is_encrypted else "http"
         hosts = [{"scheme": scheme, "host": host, "port": port} for host, port in address.servers]
         options: dict[str, Any] = {"max_retries": 0}
         if address.is_encrypted:
             # By default, the client trusts only certifi's authorities and ignores SSL_CERT_FILE.
             options |= {"ssl_context": ssl.create_default_context()}
-        if elasticsearch.VERSION < (8,):
+        if is_legacy:
             options |= {
                 "use_ssl": address.is_encrypted,
                 "http_auth": address.credentials,

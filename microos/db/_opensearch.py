@@ -17,7 +17,10 @@ except ImportError as error:
 
 
 class _QuietConnection(Urllib3HttpConnection):
-    """A connection that doesn't log failed requests, because the node reports them itself."""
+    """A connection that doesn't log every request. The node reports outages itself."""
+
+    def log_request_success(self, *arguments: Any, **options: Any) -> None:
+        pass
 
     def log_request_fail(self, *arguments: Any, **options: Any) -> None:
         pass

@@ -36,9 +36,6 @@ COLORS = {"debug": "2", "warning": "33", "error": "31", "critical": "1;31"}
 IMMUTABLE = {str, int, float, bool, type(None)}
 """Field types that can be queued without copying."""
 
-JSON_TYPES = {float, bool, type(None)}
-"""Field types that can always be serialized as JSON."""
-
 
 SPAN = "microos_span"
 """The record attribute that holds the IDs of the trace and span in which it was logged."""
@@ -159,7 +156,7 @@ class EcsFormatter(logging.Formatter):
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         super().__init__()
-        self._fields = {"ecs.version": "1.6.0", **{k: _to_label(v) for k, v in fields.items()}}
+        self._fields = {"ecs.version": "1.6.0", **{k: _to_scalar(v) for k, v in fields.items()}}
         self._second = 0
         self._time = ""
         """The formatted timestamp of `_second`, cached between records."""
@@ -191,9 +188,9 @@ class EcsFormatter(logging.Formatter):
             line["trace.id"], line["span.id"] = trace, span
         for key, value in event.fields.items():
             name = f"labels.{key}"
-            if not name.isascii():
-                name = safe_str(name)
-            line[name] = value if type(value) in JSON_TYPES else _to_label(value)
+            if not (type(key) is str and key.isidentifier()):
+                name = _label_name(key, event.fields, line)
+            line[name] = _to_label(value)
         if record.exc_info and record.exc_info[0] is not None:
             line["error.type"] = record.exc_info[0].__name__
             line["error.message"] = safe_str(record.exc_info[1])
@@ -228,10 +225,35 @@ def _encode_line(line: dict[str, Any]) -> str:
     return text
 
 
-def _to_label(value: Any) -> Any:
-    """Convert a value to an ECS label (a string, number or boolean), without ever raising."""
+def _label_name(key: object, fields: Mapping[str, Any], line: Mapping[str, Any]) -> str:
+    """Return an unused name for a field whose key might not be valid in Elasticsearch.
+
+    A dot would make `a.b` a member of an object `a`, which conflicts with every label named `a`.
+    """
+    name = safe_str(key).replace(".", "_").strip() or "_"
+    while f"labels.{name}" in line or (name != key and name in fields):
+        name += "_"
+    return f"labels.{name}"
+
+
+def _to_label(value: Any) -> str | None:
+    """Convert a value to an ECS label, which is a string.
+
+    If a label's first value were a number, Elasticsearch would reject all lines in which it isn't.
+    """
     if type(value) is str and value.isascii():
         return value
+    if type(value) is bool:
+        return "true" if value else "false"
+    if isinstance(value, int):
+        return safe_str(int(value))
+    if type(value) is float:
+        return repr(value)
+    return None if value is None else _to_scalar(value)
+
+
+def _to_scalar(value: Any) -> Any:
+    """Convert a value to a string, number or boolean, without ever raising."""
     if isinstance(value, int):
         return value if -(1 << 63) <= value < 1 << 64 else str(value)
     if isinstance(value, str):

@@ -6,7 +6,7 @@
 
 Counters are sent as deltas since the previous export to the same daemon. A histogram is sent as one
 line per non-empty bucket, with the bucket's count encoded in the sample rate. The transport is UDP,
-so lost packets aren't detected or retransmitted.
+so an export is repeated only if the daemon's host reports that the port is closed.
 
 Sources: https://github.com/statsd/statsd/blob/master/docs/metric_types.md, the DogStatsD protocol,
 and Telegraf's statsd input.
@@ -14,11 +14,12 @@ and Telegraf's statsd input.
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 from collections.abc import Iterable, Iterator
-from decimal import Decimal
+from contextlib import suppress
+from decimal import Context, Decimal
+from math import isfinite
 from typing import Literal
 
 from microos._base.types import Address, parse_address
@@ -36,6 +37,15 @@ StatsdDialect = Literal["statsd", "dogstatsd", "telegraf"]
 PACKET_MAX = 1400
 """The maximum packet size in bytes, chosen to fit the MTU of most networks."""
 
+BURST_MAX = 8
+"""Packets between pauses. A daemon's default receive buffer overflows at about 90."""
+
+BURST_PAUSE = 0.002
+"""Seconds between bursts."""
+
+ICMP_WAIT = 0.02
+"""Seconds to wait after an export for the daemon's host to report a closed port."""
+
 FACTOR = 8
 """Histogram buckets per power of two, which keeps exported values within 4.4%."""
 
@@ -48,7 +58,7 @@ NOT_POSITIVE = -(1 << 20)
 _UNSAFE = {
     "statsd": re.compile(r"[^\w\-]"),
     "dogstatsd": re.compile(r"[,|\n]"),
-    "telegraf": re.compile(r"[,=:|\s]"),
+    "telegraf": re.compile(r"[,:|\n]"),
 }
 
 
@@ -83,11 +93,13 @@ class StatsdEncoder:
                 elif family.kind == "counter":
                     yield from self._counter(key, name, tags, sample.value)
                 else:
+                    line = f"{name}:{_format_number(sample.value or 0)}|g{tags}"  # Never -0.
                     if sample.value < 0.0 and self._dialect != "dogstatsd":
                         # StatsD interprets a negative gauge value as a decrement, so reset the
-                        # gauge to zero first.
-                        yield f"{name}:0|g{tags}"
-                    yield f"{name}:{_format_number(sample.value)}|g{tags}"
+                        # gauge to zero first. Both lines must share a packet, because Telegraf
+                        # parses packets concurrently.
+                        line = f"{name}:0|g{tags}\n{line}"
+                    yield line
 
     def _name_of(self, family: MetricFamily, labels: tuple[str, ...]) -> tuple[str, str]:
         """Return a series' name and the tag suffix for its lines."""
@@ -100,17 +112,18 @@ class StatsdEncoder:
         if self._dialect == "statsd":
             return ".".join([name, *(value or "_" for _, value in pairs)]), ""
         if self._dialect == "telegraf":
-            # Telegraf discards lines that contain an empty tag value, so substitute a placeholder.
-            return ",".join([name, *(f"{label}={value or '_'}" for label, value in pairs)]), ""
+            return ",".join([name, *(f"{label}={value}" for label, value in pairs)]), ""
         tags = ",".join(f"{label}:{value}" for label, value in pairs)
         return name, tags and f"|#{tags}"
 
     def _counter(self, key: Key, name: str, tags: str, value: float) -> Iterator[str]:
+        if self._dialect == "telegraf":
+            value //= 1  # Telegraf truncates each delta, so hold fractions back until they add up.
         before = self._counters.get(key, 0.0)
         # If the counter was reset, its current value is the delta.
         change = value - before if value >= before else value
         self._new_counters[key] = value
-        if change:
+        if change and isfinite(change):
             yield f"{name}:{_format_number(change)}|c{tags}"
 
     def _histogram(
@@ -131,7 +144,7 @@ class StatsdEncoder:
             change = count - before.get(index, 0)
             if change:
                 middle = 2.0 ** ((index + 0.5) / factor) * scale if index != NOT_POSITIVE else 0.0
-                rate = f"|@{_format_number(1 / change, 9)}" if change > 1 else ""
+                rate = f"|@{_sample_rate(change)}" if change > 1 else ""
                 yield f"{name}:{_format_number(middle, 4)}|ms{rate}{tags}"
 
 
@@ -151,6 +164,18 @@ def packets(lines: Iterable[str]) -> Iterator[bytes]:
         yield packet
 
 
+def _sample_rate(count: int) -> str:
+    """Return the sample rate that makes one line stand for `count` values.
+
+    Telegraf truncates the reciprocal, so the rate must never be rounded up.
+    """
+    context = Context(prec=12)
+    rate = context.divide(1, count)
+    while 1 / float(rate) < count:
+        rate = context.next_minus(rate)
+    return f"{rate:f}"
+
+
 def _format_number(value: float, digits: int = 0) -> str:
     """Format a number in fixed-point notation, because some daemons can't parse exponents.
 
@@ -159,6 +184,14 @@ def _format_number(value: float, digits: int = 0) -> str:
     """
     text = f"{Decimal(f'{value:.{digits}g}' if digits else repr(value)):f}"
     return text.rstrip("0").rstrip(".") if "." in text else text
+
+
+def _wait_for_error(connection: socket.socket, seconds: float) -> None:
+    """Pause, and raise `OSError` if an ICMP message reports that nothing is listening."""
+    connection.settimeout(seconds)
+    with suppress(TimeoutError):
+        connection.recv(1)
+    connection.settimeout(None)
 
 
 _encoders: dict[tuple[Registry, str, str, str], StatsdEncoder] = {}
@@ -210,12 +243,13 @@ class StatsdExporter(PeriodicExporter):
         family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as connection:
             connection.connect(target)
-            for packet in packets(self._encoder.lines(families)):
+            number = 0
+            for number, packet in enumerate(packets(self._encoder.lines(families)), 1):
                 connection.send(packet)
-            # Check for an ICMP error, which indicates that nothing is listening on the port.
-            error_code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if error_code:
-                raise OSError(error_code, os.strerror(error_code))
+                if number % BURST_MAX == 0:
+                    _wait_for_error(connection, BURST_PAUSE)
+            if number:
+                _wait_for_error(connection, ICMP_WAIT)
         self._encoder.mark_sent()
 
     def _skip(self, families: list[MetricFamily]) -> None:

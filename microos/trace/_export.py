@@ -1,7 +1,8 @@
 """Exports stored traces to a Zipkin server or an OpenTelemetry collector.
 
 Traces are sent from a background thread, so a slow or unreachable server doesn't block the node.
-Failed exports are retried. If the export queue is full, new spans are dropped.
+Failed exports are retried, for as long as it takes if Zipkin is unreachable. If the export queue
+is full, new traces are dropped, and their number is logged once the exporter has caught up.
 
 Source: the JSON format of Zipkin's API v2.
 """
@@ -9,15 +10,17 @@ Source: the JSON format of Zipkin's API v2.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from http.client import HTTPException
 from typing import Any
-from urllib.request import urlopen
+from urllib.error import HTTPError
+from urllib.request import HTTPRedirectHandler, build_opener
 
 import msgspec
 
 from microos._base.urls import redact_url, request_for
 from microos._telemetry.background_sender import BackgroundSender
 from microos._telemetry.span import Span
+from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
 from microos.trace._traces import TraceExporter
 
@@ -26,6 +29,9 @@ TRACES_MAX = 1000
 
 TIMEOUT = 10.0
 """The timeout for each export request, in seconds."""
+
+STARTUP_TIMEOUT = 1.0
+"""Seconds for which an unresponsive Zipkin server may delay the startup of a node."""
 
 ATTEMPTS_MAX = 5
 """The maximum number of export attempts per trace, since a server may reject one permanently."""
@@ -39,6 +45,9 @@ ZIPKIN_KINDS = {
 }
 """Maps microos and OpenTelemetry span kinds to Zipkin's."""
 
+BROKER = "microos-events"
+"""The service that stands between publishers and consumers in Zipkin's dependency graph."""
+
 Send = Callable[[Sequence[Span]], None]
 """A function that exports spans, and raises an exception on failure."""
 
@@ -49,6 +58,9 @@ def zipkin_json(spans: Sequence[Span]) -> bytes:
 
 
 def _zipkin_span(span: Span) -> dict[str, Any]:
+    # Zipkin marks every span with an `error` tag as failed, whatever the tag's value.
+    renamed = {"error": "fields.error", "node": "peer.node" if span.kind == "attempt" else "node"}
+    tags = {renamed.get(name, name): str(value) for name, value in span.fields.items()}
     found: dict[str, Any] = {
         "traceId": span.trace,
         "id": span.id,
@@ -56,7 +68,7 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
         "timestamp": round(span.time * 1e6),
         "duration": max(1, round(span.duration * 1e6)),
         "localEndpoint": {"serviceName": span.service or span.node},
-        "tags": {"node": span.node, **{name: str(value) for name, value in span.fields.items()}},
+        "tags": {"node": span.node, **tags},
         "annotations": [
             {"timestamp": round(event.time * 1e6), "value": event.text} for event in span.events
         ],
@@ -64,7 +76,12 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     if span.parent:
         found["parentId"] = span.parent
     if span.kind in ZIPKIN_KINDS:
-        found["kind"] = ZIPKIN_KINDS[span.kind]
+        found["kind"] = "CONSUMER" if span.is_event_handler else ZIPKIN_KINDS[span.kind]
+    # Without these, the dependency graph lacks events and the calls that reached no handler.
+    if span.kind in ("call", "attempt"):
+        found["remoteEndpoint"] = {"serviceName": span.name.rpartition(".")[0]}
+    elif span.kind == "publish" or span.is_event_handler:
+        found["remoteEndpoint"] = {"serviceName": BROKER}
     if span.error:
         found["tags"]["error" if span.failed else "outcome"] = span.error
     if span.traceback:
@@ -72,13 +89,61 @@ def _zipkin_span(span: Span) -> dict[str, Any]:
     return found
 
 
-def _post_to_zipkin(url: str, spans: Sequence[Span]) -> None:
-    headers = {"Content-Type": "application/json"}
-    urlopen(request_for(url, headers, zipkin_json(spans)), timeout=TIMEOUT).close()
+class _NoRedirects(HTTPRedirectHandler):
+    """Fails on a redirect, which urllib would follow with a GET request that has no body.
+
+    Zipkin redirects its root URL to its UI, so an export would seem to succeed.
+    """
+
+    def redirect_request(self, *arguments: Any) -> None:
+        return None
+
+
+def _zipkin_sender(url: str, timeout: float) -> Send:
+    opener = build_opener(_NoRedirects)
+
+    def send(spans: Sequence[Span]) -> None:
+        request = request_for(url, {"Content-Type": "application/json"}, zipkin_json(spans))
+        try:
+            opener.open(request, timeout=timeout).close()
+        except HTTPError as error:
+            error.close()
+            if error.code in (408, 429, 502, 503, 504):
+                raise UnavailableError(str(error)) from error
+            raise
+        except (OSError, HTTPException) as error:
+            raise UnavailableError(str(error)) from error
+
+    return send
+
+
+def verify_zipkin(url: str) -> None:
+    """Export an empty list of spans to check the URL. This blocks.
+
+    A server that is down passes, because an outage of tracing must not prevent a deployment.
+
+    Raises:
+        SettingsError: If the URL is malformed, or the server rejects its path or credentials.
+    """
+    try:
+        _zipkin_sender(url, STARTUP_TIMEOUT)([])
+    except UnavailableError:
+        pass
+    except ValueError as error:
+        raise SettingsError([f"trace.zipkin: {error}"]) from None
+    except HTTPError as error:
+        if error.code in (401, 403):
+            remedy = "check the user name and password"
+        elif error.code < 400 or error.code in (404, 405):
+            remedy = "expected a URL such as http://127.0.0.1:9411/api/v2/spans"
+        else:
+            return
+        problem = f"{redact_url(url)} responded with status {error.code}"
+        raise SettingsError([f"trace.zipkin: {problem}; {remedy}"]) from None
 
 
 class ExportFailed(msgspec.Struct, frozen=True):
-    """A trace export failed. The spans are dropped after `ATTEMPTS_MAX` attempts."""
+    """A trace export failed, and will be retried."""
 
     _logged_as = ("warning", "export_failed")
 
@@ -86,15 +151,34 @@ class ExportFailed(msgspec.Struct, frozen=True):
     reason: str
 
 
+class ExportsDropped(msgspec.Struct, frozen=True):
+    """Traces weren't exported, because the queue was full or the server rejected them."""
+
+    _logged_as = ("warning", "exports_dropped")
+
+    url: str
+    count: int
+
+
 def start_exporter(url: str, send: Send, observe: Callable[[str, object], None]) -> TraceExporter:
     """Start a background exporter for one server. `observe` is called from the exporter thread."""
-    return BackgroundSender(
+    reported = 0
+
+    def send_and_report(spans: Sequence[Span]) -> None:
+        nonlocal reported
+        send(spans)
+        if not exporter.queued and (count := exporter.dropped - reported):
+            reported += count
+            observe("traces", ExportsDropped(redact_url(url), count))
+
+    exporter: TraceExporter = BackgroundSender(
         "microos-trace",
-        send,
+        send_and_report,
         lambda error: observe("traces", ExportFailed(redact_url(url), str(error))),
         capacity=TRACES_MAX,
         attempts=ATTEMPTS_MAX,
     )
+    return exporter
 
 
 def exporters_of(
@@ -103,7 +187,7 @@ def exporters_of(
     """Return an exporter for each server in the settings."""
     found = []
     if settings.zipkin:
-        send = partial(_post_to_zipkin, settings.zipkin)
+        send = _zipkin_sender(settings.zipkin, TIMEOUT)
         found.append(start_exporter(settings.zipkin, send, observe))
     if settings.otlp:
         from microos.trace._otel import to_otlp  # Deferred because it needs the `otel` extra.

@@ -76,10 +76,10 @@ def lines_of(file: Path) -> list[dict[str, Any]]:
 GOLDEN: list[tuple[object, object]] = [
     ("o-1", "o-1"),
     ("two\nlines \ud800", "two\nlines \\ud800"),
-    (995, 995),
+    (995, "995"),
     (2**70, str(2**70)),
-    (0.5, 0.5),
-    (True, True),
+    (0.5, "0.5"),
+    (True, "true"),
     (None, None),
     (Order("o-1", Decimal("9.95")), '{"id":"o-1","total":"9.95"}'),
     (["a", 1], '["a",1]'),
@@ -228,7 +228,7 @@ def test_rotation_keeps_every_line(restored: None, tmp_path: Path) -> None:
     found = [json.loads(line) for each in files for line in each.read_text().splitlines()]
     assert len(files) > 2
     assert all(each.stat().st_size <= 10_000 for each in files)
-    assert sorted(line["labels.number"] for line in found) == [*range(150)]
+    assert sorted(int(line["labels.number"]) for line in found) == [*range(150)]
 
 
 def test_seven_backups_are_kept(restored: None, tmp_path: Path) -> None:
@@ -238,7 +238,7 @@ def test_seven_backups_are_kept(restored: None, tmp_path: Path) -> None:
     flush()
 
     found = {
-        file.name: json.loads(file.read_text())["labels.number"] for file in tmp_path.iterdir()
+        file.name: int(json.loads(file.read_text())["labels.number"]) for file in tmp_path.iterdir()
     }
     assert found == {"shop.json": 9, **{f"shop.json.{age}": 9 - age for age in range(1, 8)}}
 
@@ -495,7 +495,7 @@ stop.set()
     for file in tmp_path.iterdir():
         for line in map(json.loads, file.read_text().splitlines()):
             if line["message"] == "working":
-                found.setdefault(line["labels.name"], []).append(line["labels.number"])
+                found.setdefault(line["labels.name"], []).append(int(line["labels.number"]))
     assert sorted(found) == ["a", "b", "c", "d", "e"]
     assert all(sorted(numbers) == [*range(200)] for numbers in found.values())
 
@@ -681,7 +681,7 @@ log.get("shop").info("last")
     found = [json.loads(line) for line in file.read_text().splitlines()]
     *written, notice, last = found
     assert last["message"] == "last"
-    assert notice["labels.count"] == 20 - len(written)
+    assert notice["labels.count"] == str(20 - len(written))
 
 
 @pytest.mark.proc

@@ -64,4 +64,4 @@ def test_every_output_has_all_lines_or_reports_how_many_were_dropped(
         "log lines were dropped",
         *("c", "d"),
     ]
-    assert lines[3]["labels.count"] == 2
+    assert lines[3]["labels.count"] == "2"

@@ -10,6 +10,7 @@ import socket
 import subprocess
 from collections import Counter as Count
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from microos.metrics._statsd import (
 )
 from microos.testing import eventually
 from tests.proc.processes import free_port
+from tests.servers.collectors import Telegraf
 from tests.servers.programs import program
 
 
@@ -42,8 +44,7 @@ def registry() -> Registry:
                 "shop.checkout_seconds.a_b:0|ms",
                 "shop.checkout_seconds.a_b:522.1|ms|@0.0625",
                 "shop.orders.book.berlin:7|c",
-                "shop.temperature:0|g",
-                "shop.temperature:-1.5|g",
+                "shop.temperature:0|g\nshop.temperature:-1.5|g",
             ],
         ),
         (
@@ -61,8 +62,7 @@ def registry() -> Registry:
                 "shop.checkout_seconds,shop=a_b:0|ms",
                 "shop.checkout_seconds,shop=a_b:522.1|ms|@0.0625",
                 "shop.orders,kind=book,shop=berlin:7|c",
-                "shop.temperature:0|g",
-                "shop.temperature:-1.5|g",
+                "shop.temperature:0|g\nshop.temperature:-1.5|g",
             ],
         ),
     ],
@@ -265,3 +265,81 @@ def test_a_real_statsd_ends_with_the_same_totals(registry: Registry, tmp_path: P
             assert len(re.findall(r"\d+\.?\d*", ask("timers"))) > 10
         finally:
             daemon.terminate()
+
+
+@pytest.fixture
+def telegraf(tmp_path: Path) -> Iterator[Telegraf]:
+    server = Telegraf(tmp_path)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()
+
+
+def assert_converges(telegraf: Telegraf, name: str, field: str, expected: dict[str, float]) -> None:
+    """Wait until a field has the expected value for each value of the `shop` label."""
+
+    def received() -> dict[str, float]:
+        return {shop: fields[field] for ((_, shop),), fields in telegraf.series(name).items()}
+
+    with suppress(AssertionError):  # The comparison below gives a better message.
+        eventually(lambda: received() == expected, "Telegraf has caught up", timeout=30.0)
+    assert received() == expected
+
+
+@pytest.mark.srv
+def test_a_real_telegraf_ends_with_the_same_totals_and_labels(
+    registry: Registry, telegraf: Telegraf
+) -> None:
+    orders = Counter("orders", "Orders placed.", ["shop"], registry=registry)
+    level = Gauge("level", "Of the tank.", ["shop"], registry=registry)
+    took = Histogram("took_seconds", "Duration.", ["shop"], registry=registry)
+    exporter = StatsdExporter(
+        telegraf.url, dialect="telegraf", prefix="app", interval=600.0, registry=registry
+    )
+    shops = ["", "New York", "/?a=b&c=d", "Köln 🛒", 'a"b\\', "#1;@0.5"]
+    counts = [*range(1, 30), 3125, 15625]  # Most reciprocals are inexact in binary.
+
+    level.labels("empty").set(5)
+    for _ in range(10):
+        with exporter:  # Only the export on exit sends anything.
+            orders.labels("fractions").inc(0.25)
+    assert_converges(telegraf, "app_level", "value", {"empty": 5})
+    with exporter:
+        orders.labels("fractions").inc(0.5)
+        for shop in (*shops, "a,b:c|d\ne"):
+            orders.labels(shop).inc(2**40)
+        level.labels("empty").set(-0.0)
+        for number in range(1, 100):
+            level.labels(f"{number}").set(-number / 8)
+        for count in counts:
+            for _ in range(count):
+                took.labels(f"{count}").observe(0.25)
+
+    totals = dict.fromkeys((*shops, "a_b_c_d_e"), 2.0**40) | {"fractions": 3}
+    assert_converges(telegraf, "app_orders", "value", totals)
+    levels = {f"{number}": -number / 8 for number in range(1, 100)} | {"empty": 0}
+    assert_converges(telegraf, "app_level", "value", levels)
+    assert_converges(telegraf, "app_took_seconds", "count", {f"{n}": n for n in counts})
+    for fields in telegraf.series("app_took_seconds").values():
+        assert fields["mean"] == pytest.approx(250.0, rel=0.044)
+
+
+@pytest.mark.srv
+def test_a_restarted_telegraf_gets_what_was_counted_while_it_was_down(
+    registry: Registry, telegraf: Telegraf, caplog: pytest.LogCaptureFixture
+) -> None:
+    orders = Counter("orders", "Orders placed.", ["shop"], registry=registry)
+    exporter = StatsdExporter(telegraf.url, dialect="telegraf", interval=0.01, registry=registry)
+
+    with exporter:
+        orders.labels("berlin").inc(5)
+        assert_converges(telegraf, "orders", "value", {"berlin": 5})
+        telegraf.kill()
+        orders.labels("berlin").inc(3)
+        eventually(lambda: f"cannot send metrics to {telegraf.url}" in caplog.text, "it is logged")
+        telegraf.start()
+        orders.labels("berlin").inc(4)
+
+    assert_converges(telegraf, "orders", "value", {"berlin": 7})

@@ -37,7 +37,7 @@ def test_any_order_gives_one_series_and_any_value_keeps_the_format(
         (family,) = read(render_metrics(families, kind))
         (sample,) = family.samples
         assert (sample.labels, sample.value) == (labels, len(orders))
-    part, tag = r"[^,:|=\s]*", r"[^,|\n]*"
+    part, tag = r"[^,:|\n]*", r"[^,|\n]*"
     for dialect, form in (
         ("statsd", r"orders(\.[\w-]*){4}:\d\|c"),
         ("dogstatsd", rf"orders:\d\|c\|#city:{tag},kind:{tag},shop:{tag},zone:{tag}"),

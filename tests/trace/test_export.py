@@ -24,10 +24,12 @@ import microos
 from microos import blocking
 from microos._telemetry import span_recorder as recorder
 from microos._telemetry.span import Span, SpanEvent
+from microos.errors import SettingsError
 from microos.settings import TraceSettings
 from microos.trace import _otel as otel
 from microos.trace._export import ATTEMPTS_MAX, ExportFailed, exporters_of, start_exporter
 from tests.proc.processes import Processes, eventually
+from tests.servers.unauthorized import unauthorized_server
 from tests.spans import new_recorder
 
 shop = microos.Service("shop")
@@ -103,6 +105,7 @@ class ZipkinSpan(msgspec.Struct, forbid_unknown_fields=True):
     localEndpoint: ZipkinEndpoint
     tags: dict[str, str]
     annotations: list[ZipkinAnnotation]
+    remoteEndpoint: ZipkinEndpoint | None = None
     parentId: Id | None = None
     kind: Literal["CLIENT", "SERVER", "PRODUCER", "CONSUMER"] | None = None
 
@@ -373,3 +376,14 @@ def test_the_spans_of_a_short_script_are_stored(tmp_path: Path) -> None:
         found = eventually(lambda: nodes.all[0].ask("trace", id=id)["spans"], "it is stored")
 
     assert [row["span"]["name"] for row in found] == ["job", "put carts"]
+
+
+def test_wrong_zipkin_credentials_fail_at_startup() -> None:
+    with unauthorized_server() as address:
+        settings = microos.Settings.local(trace={"zipkin": f"http://ann:secret@{address}/spans"})
+        with (
+            pytest.raises(SettingsError, match=r"trace\.zipkin: .* 401; check the user") as raised,
+            blocking.open(settings=settings),
+        ):
+            pass
+    assert "secret" not in str(raised.value)

@@ -1,0 +1,33 @@
+"""Stands in for the authentication that our builds of Elasticsearch, OpenSearch and Zipkin lack."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+
+
+class _Unauthorized(BaseHTTPRequestHandler):
+    def do_HEAD(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"] or 0))
+        self.send_response(401)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def do_POST(self) -> None:
+        self.do_HEAD()
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+
+@contextmanager
+def unauthorized_server() -> Iterator[str]:
+    """Run an HTTP server that responds with status 401, and yield its `HOST:PORT`."""
+    with HTTPServer(("127.0.0.1", 0), _Unauthorized) as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
