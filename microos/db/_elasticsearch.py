@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
+from collections.abc import Mapping
 from typing import Any
 
 from microos._base.extras import missing_extra
@@ -47,6 +48,9 @@ class ElasticsearchBackend(SearchEngineBackend):
                 "request_timeout": REQUEST_TIMEOUT,
             }
         return elasticsearch.Elasticsearch(hosts, **options)
+
+    def _body(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        return body  # Version 7.17 warns about the `body` argument.
 
     def _classify_client_error(self, error: Exception) -> type[MicroosError] | None:
         if isinstance(error, elasticsearch.ConnectionError | elasticsearch.ConnectionTimeout):

@@ -77,6 +77,10 @@ class SearchEngineBackend:
         """Classify an error that has no HTTP status."""
         raise NotImplementedError
 
+    def _body(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the arguments that pass a request body to `search` or `indices.create`."""
+        return {"body": body}
+
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         status = _status_of(error)
@@ -110,7 +114,7 @@ class SearchEngineBackend:
         if self._client.indices.exists_alias(name=index):
             return
         try:
-            self._client.indices.create(index=f"{index}.1", body=body)
+            self._client.indices.create(index=f"{index}.1", **self._body(body))
         except Exception as error:
             if getattr(error, "error", "") != "resource_already_exists_exception":
                 raise
@@ -207,7 +211,9 @@ class SearchEngineBackend:
     def _search(self, table: str, body: Mapping[str, Any]) -> list[Any]:
         index = self._index(table)
         self._client.indices.refresh(index=index)
-        found = self._client.search(index=index, body=body, allow_partial_search_results=False)
+        found = self._client.search(
+            index=index, allow_partial_search_results=False, **self._body(body)
+        )
         return list(found["hits"]["hits"])
 
     def count(self, table: str, query: RowQuery) -> int:

@@ -15,8 +15,7 @@ class _Unauthorized(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
-    def do_POST(self) -> None:
-        self.do_HEAD()
+    do_GET = do_POST = do_HEAD
 
     def log_message(self, format: str, *args: object) -> None:
         pass
