@@ -74,7 +74,7 @@ OPTIONAL = (
         "microos.metrics._otlp",
         "microos.testing._pytest_plugin",
     ),
-    *("microos.trace._otel", "microos.db._postgresql", "microos.db._mysql"),
+    *("microos.trace._otel", "microos.db._engine", "microos.db._sql", "microos.db._outbox_table"),
     *("microos.db._cassandra", "microos.db._opensearch"),
     *("microos.db._elasticsearch", "microos.db._search_engine"),
 )

@@ -20,13 +20,14 @@ REQUIREMENTS = {
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
     "httpx": ["httpx>=0.27"],
     "memcached": ["pymemcache>=4"],
-    "mysql": ["pymysql>=1.2"],
+    "mysql": ["pymysql>=1.2", "sqlalchemy>=2.0"],
     "opensearch": ["opensearch-py>=2.8"],
     "otel": ["opentelemetry-sdk>=1.27", "opentelemetry-exporter-otlp-proto-http>=1.27"],
-    "postgresql": ["psycopg[binary]>=3.2"],
+    "postgresql": ["psycopg[binary]>=3.2", "sqlalchemy>=2.0"],
     "pydantic": ["pydantic>=2.11"],
     "redis": ["redis>=5.3"],
     "requests": ["requests>=2.32"],
+    "sql": ["sqlalchemy>=2.0"],
     "yaml": ["pyyaml>=6"],
 }
 """The extras from pyproject.toml, duplicated here because vendored copies lack package metadata."""
@@ -36,7 +37,8 @@ def extra_of(error: ImportError) -> str | None:
     """Return the extra that provides the module that failed to import, if any."""
     cause = error.__cause__ if isinstance(error.__cause__, ImportError) else error
     package = (cause.name or "").partition(".")[0]
-    for extra, requirements in REQUIREMENTS.items():
+    # Prefer the smallest extra, because several include SQLAlchemy.
+    for extra, requirements in sorted(REQUIREMENTS.items(), key=lambda each: len(each[1])):
         if package and any(requirement.startswith(package) for requirement in requirements):
             return extra
     return None

@@ -27,7 +27,7 @@ from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._cli.signals import StopRequests
 from microos._telemetry.log_record import record
-from microos.errors import MicroosError, SettingsError
+from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.log._file import RotatingLogFile
 from microos.log._formats import NODE_LOGGER, ConsoleFormatter, EcsFormatter
 from microos.log._output import DAY, LogOutput, StandardStream, install, log_node_event, uninstall
@@ -346,7 +346,9 @@ def _run(
         for name, url in databases:
             try:
                 await node.db.serve(name, url)
-            except (ValueError, ImportError) as error:
+            except UnavailableError as error:
+                raise UnavailableError(f"--db {name}: {error}") from error
+            except (ValueError, ImportError, RejectedError) as error:
                 raise SettingsError([f"--db {name}: {error}"]) from error
 
     requests = StopRequests()

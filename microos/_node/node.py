@@ -179,6 +179,7 @@ def _load_db(node: Node) -> Callable[[], Databases]:
         node.event,
         node.name,
         node._serve_builtin,
+        lambda: node.sync,
     )
 
 

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
         RowWrite,
         StoredRow,
     )
+    from microos.db._copy import copy_database
     from microos.db._databases import Databases, ServedBy
+    from microos.db._outbox_table import outbox_table
+    from microos.db._session_outbox import Outbox
     from microos.db._table import Page, Record, Table
     from microos.kv._iterators import Scan
 
@@ -26,6 +29,7 @@ __all__ = [
     "FieldKind",
     "FieldKinds",
     "FieldValue",
+    "Outbox",
     "Page",
     "Record",
     "RowQuery",
@@ -34,6 +38,8 @@ __all__ = [
     "ServedBy",
     "StoredRow",
     "Table",
+    "copy_database",
+    "outbox_table",
 ]
 
 export_lazily(globals())

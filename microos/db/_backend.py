@@ -7,9 +7,7 @@ TTLs, and assigns versions, so a backend can be implemented in about a hundred l
 
 | URL scheme | backend |
 |---|---|
-| `sqlite` | `db/_sqlite.py` |
-| `postgresql` | `db/_postgresql.py` |
-| `mysql`, `mariadb` | `db/_mysql.py` |
+| `sqlite`, `postgresql`, `mysql`, `mariadb` | `db/_sql.py` |
 | `cassandra` | `db/_cassandra.py` |
 | `opensearch` | `db/_opensearch.py` |
 | `elasticsearch` | `db/_elasticsearch.py` |
@@ -24,6 +22,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from microos._base.arguments import require_str
 from microos.errors import MicroosError
 
 FieldKind = Literal["text", "integer", "float", "boolean", "time"]
@@ -105,7 +104,7 @@ class FieldCondition(msgspec.Struct, frozen=True):
     field: str
     """The name of the field."""
     operator: str
-    """One of `eq`, `in`, `lt`, `lte`, `gt` and `gte`."""
+    """One of `eq`, `in`, `lt`, `lte`, `gt` and `gte`, or `ne` if the backend has transactions."""
     value: Any
     """The value to compare against, or a list of values for the `in` operator.
 
@@ -282,15 +281,21 @@ ENTRY_POINT_GROUP = "microos.db"
 """The entry point group in which other distributions register their backends."""
 
 BUILTIN_BACKENDS = {
-    "sqlite": "microos.db._sqlite:SQLiteBackend",
-    "postgresql": "microos.db._postgresql:PostgreSQLBackend",
-    "mysql": "microos.db._mysql:MySQLBackend",
-    "mariadb": "microos.db._mysql:MySQLBackend",
+    **dict.fromkeys(
+        ("sqlite", "postgresql", "postgres", "mysql", "mariadb"), "microos.db._sql:SQLBackend"
+    ),
     "cassandra": "microos.db._cassandra:CassandraBackend",
     "opensearch": "microos.db._opensearch:OpenSearchBackend",
     "elasticsearch": "microos.db._elasticsearch:ElasticsearchBackend",
 }
 """The backends that ship with microos, by URL scheme."""
+
+
+def url_text(url: Any) -> str:
+    """Return a database URL, which may be a `sqlalchemy.URL`, as a string with its password."""
+    text = url.render_as_string(hide_password=False) if hasattr(url, "render_as_string") else url
+    require_str("url", text)
+    return str(text)
 
 
 def open_backend(url: str, threads: int) -> DatabaseBackend:

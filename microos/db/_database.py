@@ -103,6 +103,11 @@ class Database:
         cursor = urlsafe_b64encode(encode((order, value, rows[-1].id)))
         return SearchResponse(tuple(rows), cursor.decode())
 
+    def select(self, schema: TableDefinition, query: RowQuery) -> Sequence[StoredRow]:
+        """Return the rows that match a query of our own, which needs no validation."""
+        self._table(schema)
+        return self.backend.search(schema.name, query)
+
     def count(self, schema: TableDefinition, where: dict[str, Any]) -> int:
         """Return the number of records that match the conditions."""
         table = self._table(schema)

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from importlib import import_module
 from typing import Any, TypeVar, overload
 
 import msgspec
@@ -23,13 +24,15 @@ from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._security.access import acting_as, actor
 from microos.config._config import Config
-from microos.db._backend import FieldKind
+from microos.db._backend import FieldKind, url_text
+from microos.db._session_outbox import Outbox
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
-from microos.errors import ConflictError, MicroosError, NoMemberError, RejectedError
+from microos.errors import MicroosError, NoMemberError, RejectedError
 from microos.event._events import Events
 from microos.router._router import Router
 from microos.service._service import Service
+from microos.sync._leader_task import LeaderTasks
 
 T = TypeVar("T")
 
@@ -102,6 +105,7 @@ class Databases(Handle):
         events: Events,
         name: str,
         offer: Callable[[Service], None],
+        sync: Callable[[], Any],
     ) -> None:
         """`name` is this node's name, and `offer` is a callback that starts serving a service."""
         self._kernel = kernel
@@ -112,7 +116,9 @@ class Databases(Handle):
         self._events = events
         self._name = name
         self._offer = offer
+        self._sync = sync
         self._served: dict[str, None] = {}
+        self._outboxes: dict[str, Outbox] = {}
 
     @overload
     def table(self, name: str, type: type[T], *, database: str) -> Table[T]: ...
@@ -168,19 +174,20 @@ class Databases(Handle):
             ) from error
         return result
 
-    async def serve(self, name: str, url: str, *, threads: int = THREADS) -> None:
+    async def serve(self, name: str, url: Any, *, threads: int = THREADS) -> None:
         """Make a database available to the whole cluster for as long as this node is running.
 
-        This method succeeds even if the database is unreachable, or if PostgreSQL or MySQL rejects
-        the password or the database name. In those cases, the node retries every five seconds.
-        Until a connection succeeds, table operations raise an `UnavailableError` that describes the
-        problem.
+        Once the cluster has used the database, this method succeeds even during an outage, and so
+        it does on a member that is restarting, or if a config value in the URL isn't set yet. The
+        node then retries every five seconds, and table operations raise an `UnavailableError` that
+        describes the problem.
 
         Args:
             name: The name by which `table` refers to the database: up to 60 letters, digits,
                 hyphens and underscores. Several nodes can serve the same database under the same
                 name.
-            url: The connection URL, such as `sqlite:///shop.db`. A config path in braces is
+            url: The connection URL, such as `sqlite:///shop.db`. SQLAlchemy's URLs and `URL`
+                objects are accepted, whichever driver they name. A config path in braces is
                 replaced by its value, which keeps secrets out of your code:
                 `postgresql://shop:{db.shop.password}@10.0.0.5/shop`. The node reconnects when that
                 value changes.
@@ -189,8 +196,10 @@ class Databases(Handle):
 
         Raises:
             ConflictError: If another node serves a different database under this name.
-            RejectedError: If the database rejects requests, for example because the database file
-                has an invalid format.
+            RejectedError: If the database rejects the credentials or the database name, or if its
+                file has an invalid format.
+            UnavailableError: If a database that the cluster has never used stays unreachable for
+                three seconds.
             UnauthorizedError: If this node's join token doesn't allow the service `db.NAME`, or if
                 the name is new and this node's account lacks the scope `microos:db:write`.
             ValueError: If an argument is invalid, or this node already serves `name`.
@@ -200,7 +209,7 @@ class Databases(Handle):
         from microos.db._service import ServedDatabase, build_database_service
 
         require_str("name", name)
-        require_str("url", url)
+        url = url_text(url)
         require_count("threads", threads)
         if not threads:
             raise ValueError(f"database {name!r}: threads must be at least 1, got 0")
@@ -228,16 +237,11 @@ class Databases(Handle):
         )
         service = build_database_service(served, self._events)
         try:
-            await served.connect()
-        except (RejectedError, ValueError, ImportError) as error:
-            # If the underlying database has been replaced since this node last served it, keep
-            # running so that the operator can run `microos db deregister`.
-            if not (isinstance(error, ConflictError) and error.reason == "version"):
-                del self._served[name]
-                await served.close()
-                raise
-        except MicroosError:
-            pass  # The service's health check reports the error and reconnects.
+            await served.start()
+        except (MicroosError, ValueError, ImportError):
+            del self._served[name]
+            await served.close()
+            raise
         except BaseException:
             del self._served[name]
             # A thread may still be connecting, and a cancelled caller shouldn't wait for it.
@@ -247,6 +251,46 @@ class Databases(Handle):
         self._kernel.telemetry.add_queues(served.queues)
         self._offer(service)
         served.announce()
+
+    async def outbox(self, engine: Any, table: Any) -> Outbox:
+        """Return an outbox for your own SQLAlchemy transactions, and start relaying its events.
+
+        Call this once in each process. The instances of a service elect one relay for the table,
+        which runs until its node closes. Unlike `serve`, this doesn't expose the database to the
+        cluster, and it never changes the schema. Cancelling it has no side effects.
+
+        Args:
+            engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two connections of
+                its own with the URL, so it doesn't see the engine's `connect_args`.
+            table: The result of `outbox_table`. Your migrations must already have created it.
+
+        Raises:
+            RejectedError: If the table doesn't exist, or the database rejects the credentials.
+            UnavailableError: If the database stays unreachable for three seconds.
+            UnauthorizedError: If the policy denies this node `lock.write/SERVICE.outbox-*`.
+            ValueError: If the URL is invalid, or names an in-memory database.
+            ImportError: If the driver isn't installed. The message names the extra to install.
+        """
+        kernel = self._kernel
+        # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
+        module = await kernel.runtime.work(partial(import_module, "microos.db._outbox_table"))
+        store = await kernel.runtime.work(partial(module.ApplicationOutbox, kernel, engine, table))
+        task = store.leader_task(self._events)
+        with acting_as(None):
+            kernel.access.require("lock.write", task.election)
+        try:
+            await store.verify()
+        except BaseException:
+            kernel.tasks.spawn(store.close)
+            raise
+        if store.name in self._outboxes:
+            kernel.tasks.spawn(store.close)
+        else:
+            self._outboxes[store.name] = Outbox(self._events, table, kernel.runtime.entropy)
+            kernel.shutdown.on_leave(store.close)
+            kernel.engines.add(f"outbox {table.fullname}", store.url, store.probe)
+            LeaderTasks(kernel, self._sync(), [(task, task.function)])
+        return self._outboxes[store.name]
 
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:

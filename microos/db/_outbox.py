@@ -1,24 +1,25 @@
 """The transactional outbox: events that are committed with a record and published shortly after.
 
-    write ─▶ one transaction: the record, and a row in `microos_outbox` for each event
+    write ─▶ one transaction: the record, and an outbox row for each event
                                                     │
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
-If the relaying node fails after publishing events but before deleting their rows, the next leader
-republishes those events with the same IDs, and the event log discards the duplicates. Each record's
-events are published in version order.
+One relay serves two kinds of outbox: the table `microos_outbox` of a served database, which is
+defined here, and a table in the application's own schema (`db/_outbox_table.py`).
 
-The outbox table is created by the first write that includes events. Listing tables is too expensive
-for frequent polling, so the node that creates the outbox table notifies the other nodes.
+The relay keeps no cursor. Each poll reads the oldest remaining rows in a single query, so a row
+that commits late is simply found later, and a row is never seen without the rows that were
+committed before it was written. If the relaying node fails after publishing events but before
+deleting their rows, the next leader republishes them with the same IDs.
 
-Events for a topic that has reached its quota remain in the outbox, without blocking the events for
-other topics.
+Events for a topic that is rejected, for example at its quota, remain in the outbox without blocking
+the events for other topics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -27,97 +28,138 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.hashing import u64
-from microos.db._backend import NEVER, RowWrite, StoredRow
-from microos.db._messages import SearchRequest, TableDefinition
-from microos.errors import LimitError, UncertainError
+from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
+from microos.db._messages import TableDefinition
+from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError
 from microos.event._events import TIMEOUT, Events
 from microos.event._record import EventRecord, decode_record
 
-SCHEMA = TableDefinition("microos_outbox", {})
+SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
 
 POLL_INTERVAL = 0.2
 """Seconds between polls for new events."""
 
 SLOW_POLL_INTERVAL = 5.0
-"""Seconds between polls while a topic is at its quota or the outbox table doesn't exist."""
+"""Seconds between attempts while a topic is rejected or the outbox table doesn't exist."""
 
 REPORT_INTERVAL = 60.0
-"""Seconds between reports that a topic is at its quota."""
+"""Seconds between reports that a topic is rejected."""
 
-COMMIT_DELAY_MAX = 60.0
-"""An upper bound in seconds on how long a write can take to commit."""
 
-_decode = msgspec.json.Decoder(bytes).decode
+class OutboxRow(NamedTuple):
+    """An event that is waiting to be published."""
+
+    id: str
+    topic: str
+    """The value that identifies the topic in the table."""
+    record: bytes
+    """The encoded `EventRecord`."""
+    position: int = 0
+    """The primary key in an application's table. A served database uses `id`."""
+
+
+class OutboxStore(Protocol):
+    """The table that a relay drains."""
+
+    async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
+        """Return the oldest rows, from one snapshot, except for those of the `skipped` topics."""
+
+    async def remove(self, rows: Sequence[OutboxRow]) -> None:
+        """Delete rows whose events have been published."""
+
+
+async def relay(store: OutboxStore, events: Events, clock: Clock) -> None:
+    """Move events from an outbox to the event log, until cancelled.
+
+    Raises:
+        MicroosError: If the database or the event log is unavailable, or a topic is rejected for
+            too long. The node logs the error and restarts the relay.
+    """
+
+    async def publish(rows: Sequence[OutboxRow]) -> None:
+        records = [replace(decode_record(row.record), id=row.id) for row in rows]
+        await events._append(records[0].topic, records, TIMEOUT, is_relayed=True)
+
+    rejected: dict[str, MicroosError] = {}
+    retry_at, report_at = clock.now(), clock.now() + REPORT_INTERVAL
+    while True:
+        if clock.now() >= retry_at:
+            if rejected and clock.now() > report_at:
+                raise next(iter(rejected.values()))
+            rejected, retry_at = {}, clock.now() + SLOW_POLL_INTERVAL
+        rows = await store.oldest(tuple(rejected))
+        if not rows:
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            continue
+        try:
+            await publish(rows)
+        except (RejectedError, RemoteProtocolError, UncertainError):
+            # Find the culprit, and publish the other topics' events.
+            for row in rows:
+                if row.topic not in rejected:
+                    try:
+                        await publish([row])
+                    except (RejectedError, RemoteProtocolError) as error:
+                        rejected[row.topic] = error
+                    else:
+                        await store.remove([row])
+        else:
+            await store.remove(rows)
+
+
+# The outbox of a served database.
+
+
+class _StoredEvent(msgspec.Struct, frozen=True):
+    topic: str
+    record: bytes
 
 
 def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
     """Yield the outbox writes to commit together with a record."""
     writer = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
-        # Row IDs sort chronologically and double as event IDs, so they must never be reused.
+        # Row IDs sort in version order and double as event IDs, so they must never be reused.
         id = f"{row.version:016x}-{writer:016x}-{number}"
-        data = msgspec.json.encode(encode(event)).decode()
-        yield RowWrite(SCHEMA.name, StoredRow(id, row.version, row.version, NEVER, data), {}, 0)
+        topic = event.topic[: limits.DB_STRING_LENGTH]
+        data = msgspec.json.encode(_StoredEvent(topic, encode(event))).decode()
+        stored = StoredRow(id, row.version, row.version, NEVER, data)
+        yield RowWrite(SCHEMA.name, stored, {"topic": topic}, 0)
 
 
-async def publish_events(
-    use: Callable[[Callable[[Any], Any]], Awaitable[Any]],
-    is_announced: Callable[[], bool],
-    events: Events,
-    clock: Clock,
-) -> None:
-    """Relay events from a database's outbox to the event log, until cancelled.
+class ServedOutbox:
+    """The `OutboxStore` of a served database, whose first write with events creates the table.
 
     Args:
         use: Calls a function with the `Database`.
-        is_announced: Returns whether a node has announced that the outbox exists.
-
-    Raises:
-        LimitError: If a topic remains at its quota for too long. The node logs the error and
-            restarts the relay.
     """
 
-    async def publish(records: Sequence[EventRecord]) -> None:
-        if records:
-            await events._append(records[0].topic, records, TIMEOUT)
-            # Delete in bulk, so that the relay only has to wait behind queued application requests
-            # once.
-            ids = [record.id for record in records]
-            await use(lambda database: database.backend.remove(SCHEMA.name, ids))
+    def __init__(self, use: Callable[[Callable[[Any], Any]], Awaitable[Any]]) -> None:
+        self._use = use
 
-    # Also poll for the outbox table, in case the node that created it stopped before announcing it.
-    list_tables_at = clock.now()
-    while not is_announced():
-        if clock.now() >= list_tables_at:
-            if SCHEMA.name in await use(lambda database: database.tables()):
-                break
-            list_tables_at = clock.now() + SLOW_POLL_INTERVAL
-        await clock.sleep_until(clock.now() + POLL_INTERVAL)
+    async def wait_until_created(self, is_announced: Callable[[], bool], clock: Clock) -> None:
+        """Wait for the table. Listing tables is expensive, so its creator announces it."""
+        # Also poll, in case the node that created the table stopped before announcing it.
+        list_tables_at = clock.now()
+        while not is_announced():
+            if clock.now() >= list_tables_at:
+                if SCHEMA.name in await self._use(lambda database: database.tables()):
+                    return
+                list_tables_at = clock.now() + SLOW_POLL_INTERVAL
+            await clock.sleep_until(clock.now() + POLL_INTERVAL)
 
-    after, full = "", dict[str, LimitError]()
-    report = clock.now() + REPORT_INTERVAL
-    while True:
-        search = SearchRequest(after=after, limit=limits.DB_PAGE_MAX)
-        found, now = await use(lambda d: (d.search(SCHEMA, search), d.now()))  # noqa: B023
-        records = [replace(decode_record(_decode(row.data)), id=row.id) for row in found.rows]
-        records = [record for record in records if record.topic not in full]
-        try:
-            await publish(records)
-        except (LimitError, UncertainError):
-            for record in records:
-                if record.topic not in full:
-                    try:
-                        await publish([record])
-                    except LimitError as error:
-                        full[record.topic] = error
-        if found.next and records:
-            continue
-        # Only advance the cursor past pages older than the maximum commit delay, because an
-        # uncommitted write may still appear in a more recent page.
-        if found.next and found.rows[-1].version < now - COMMIT_DELAY_MAX * 1e6:
-            after = found.next
-            continue
-        if full and clock.now() > report:
-            raise next(iter(full.values()))
-        await clock.sleep_until(clock.now() + (SLOW_POLL_INTERVAL if full else POLL_INTERVAL))
-        after, full = "", {}
+    async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
+        """See `OutboxStore`."""
+        conditions = tuple(FieldCondition("topic", "ne", topic) for topic in skipped)
+        query = RowQuery(0, conditions, limit=limits.DB_PAGE_MAX)
+        rows = await self._use(lambda database: database.select(SCHEMA, query))
+        return [
+            OutboxRow(row.id, stored.topic, stored.record)
+            for row in rows
+            for stored in [msgspec.json.decode(row.data, type=_StoredEvent)]
+        ]
+
+    async def remove(self, rows: Sequence[OutboxRow]) -> None:
+        """See `OutboxStore`."""
+        ids = [row.id for row in rows]
+        await self._use(lambda database: database.backend.remove(SCHEMA.name, ids))

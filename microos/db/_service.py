@@ -28,6 +28,7 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base.types import NodeId
+from microos._cluster.engines import STARTUP_PATIENCE, STARTUP_RETRY_DELAY
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import ADMIN_READ, actor
@@ -38,7 +39,7 @@ from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
-from microos.db._outbox import publish_events
+from microos.db._outbox import ServedOutbox, relay
 from microos.db._workers import DatabaseThreadPool
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -133,6 +134,7 @@ class ServedDatabase:
 
         Once the database has been verified, later outages don't set this attribute.
         """
+        self._has_responded = False
         self._has_used_outbox = False
 
     async def use(self, function: Callable[[Database], R], *, writes: bool = False) -> R:
@@ -199,6 +201,37 @@ class ServedDatabase:
             self.announce()
         await self._run(database, Database.purge, self._checks)
 
+    async def start(self) -> None:
+        """Connect for the first time. Problems that may resolve themselves are left to `check`.
+
+        A wrong address looks like an outage, which is therefore only tolerated if the cluster has
+        used the database before, or may need this member for a quorum.
+
+        Raises:
+            RejectedError, UnavailableError, ValueError, ImportError: See `Databases.serve`.
+        """
+        clock = self._kernel.runtime.clock
+        deadline = clock.now() + STARTUP_PATIENCE
+        while True:
+            try:
+                await self.connect()
+            except ConflictError as error:
+                # If the database has been replaced since this node last served it, keep running so
+                # that the operator can run `microos db deregister`.
+                if error.reason != "version":
+                    raise
+            except RejectedError:
+                raise
+            except MicroosError:
+                is_unreachable = self._database is not None and not self._has_responded
+                is_known = self.name in self._assignments.current
+                if is_unreachable and not is_known and self._kernel.local.recovered_log is None:
+                    if clock.now() >= deadline:
+                        raise
+                    await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
+                    continue
+            return
+
     async def connect(self) -> Database:
         """Connect to the database, and verify that its ID matches the one registered for this name.
 
@@ -210,6 +243,7 @@ class ServedDatabase:
             database = await self._open()
             proposed = self._kernel.runtime.entropy(16).hex()
             id = await self._run(database, partial(self._identify, proposed), self._checks)
+            self._has_responded = True
             await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
             if self._unusable is not None or isinstance(error, ConflictError):
@@ -231,7 +265,7 @@ class ServedDatabase:
 
     def announce(self) -> None:
         """Announce the database to all members."""
-        labels = {"kind": self._template.partition(":")[0], "id": self._id}
+        labels = {"kind": re.split("[+:]", self._template)[0], "id": self._id}
         if self._has_used_outbox:
             labels["outbox"] = "yes"
         self._discovery.announce(self.service, labels=labels)
@@ -252,10 +286,11 @@ class ServedDatabase:
         A failed leader task backs off for up to a minute, which would delay event publishing after
         the database recovers. The outage is already reported by the health check.
         """
-        clock = self._kernel.runtime.clock
+        clock, outbox = self._kernel.runtime.clock, ServedOutbox(self.use)
         while True:
             try:
-                await publish_events(self.use, self.is_outbox_announced, events, clock)
+                await outbox.wait_until_created(self.is_outbox_announced, clock)
+                await relay(outbox, events, clock)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or any(
                     each.node != self._kernel.node_id and each.health != "critical"

@@ -1,48 +1,25 @@
-"""The shared base of the SQL backends: `db/_sqlite.py`, `db/_postgresql.py` and `db/_mysql.py`.
+"""The backend for SQLite, PostgreSQL, MySQL and MariaDB, built on SQLAlchemy Core.
 
 Each indexed field is stored in its own column, with a composite index on that column and the row
-ID. The `_data` column holds the whole record as JSON.
+ID. The `_data` column holds the whole record as JSON, so any SQL client can query it:
+`SELECT _data->>'$.customer' FROM orders`.
 """
 
 from __future__ import annotations
 
-import math
-import select
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
-from queue import LifoQueue
-from time import monotonic
+import operator
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from datetime import datetime
+from functools import lru_cache
 from typing import Any
 
-from microos.db._backend import (
-    NEVER,
-    FieldCondition,
-    FieldKind,
-    FieldKinds,
-    RowQuery,
-    RowWrite,
-    StoredRow,
-)
-from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
-
-CONNECT_TIMEOUT = 5
-"""Seconds to wait for a connection to a server."""
-
-STATEMENT_TIMEOUT = 30
-"""Seconds after which the server aborts a statement. Schema changes are exempt."""
-
-IDLE_TIMEOUT = 5
-"""Seconds after which the server aborts an idle transaction.
-
-Without this timeout, a suspended or partitioned node would keep its database locks and block other
-writers.
-"""
-
-SILENCE_TIMEOUT = 40
-"""Seconds without a response after which a connection is closed."""
-
-CONNECTION_MAX_AGE = 200.0
-"""Seconds after which a connection is recycled, since firewalls silently drop idle connections."""
+from microos._base import limits
+from microos._base.hashing import xxh3
+from microos.db._backend import NEVER, FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow
+from microos.db._engine import SQLConnections, sa
+from microos.errors import RejectedError
 
 PURGE_BATCH_SIZE = 900
 """The maximum number of rows per `purge` call. Old SQLite versions allow only 999 parameters."""
@@ -50,336 +27,306 @@ PURGE_BATCH_SIZE = 900
 ID_TABLE = "_database"
 """The table that stores the ID of the database."""
 
-COLUMNS = "_id, _version, _created, _expires, _data"
-OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
+INDEX_NAME_LENGTH = 63
+"""PostgreSQL's limit."""
+
+ROW_COLUMNS = {"_id": str, "_version": int, "_created": int, "_expires": int, "_data": str}
+
+PARAMETER_TYPES: Mapping[type, sa.types.TypeEngine[Any]] = {
+    str: sa.String(),
+    int: sa.BigInteger(),
+    float: sa.Double(),
+    bool: sa.Boolean(),
+    datetime: sa.DateTime(timezone=True),
+}
+
+# Strings must compare by code point. In MySQL, the table's collation takes care of that.
+COLUMN_TYPES: Mapping[FieldKind, Mapping[str, str]] = {
+    kind: dict(zip(("sqlite", "postgresql", "mysql"), types, strict=True))
+    for kind, types in dict[FieldKind, tuple[str, str, str]](
+        text=("text", 'text COLLATE "C"', f"varchar({limits.DB_STRING_LENGTH})"),
+        integer=("integer", "bigint", "bigint"),
+        float=("real", "double precision", "double"),
+        boolean=("boolean", "boolean", "tinyint"),
+        time=("timestamp", "timestamp with time zone", "datetime(6)"),
+    ).items()
+}
+
+# These collations don't ignore trailing spaces. Each server ignores the other's comment.
+MYSQL_TABLE_OPTIONS = (
+    "ENGINE InnoDB CHARACTER SET utf8mb4 "
+    "COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */"
+)
+
+# Every health check lists the columns. SQLAlchemy's inspector would need a query per table, and
+# would warn about the types in the application's own tables.
+_INFORMATION_SCHEMA = (
+    "SELECT table_name, column_name, data_type FROM information_schema.columns "
+    "WHERE table_schema = {}() ORDER BY table_name, ordinal_position"
+)
+LIST_COLUMNS = {
+    "sqlite": "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
+    "WHERE t.type = 'table' ORDER BY t.name, c.cid",
+    "postgresql": _INFORMATION_SCHEMA.format("current_schema"),
+    "mysql": _INFORMATION_SCHEMA.format("DATABASE"),
+}
+
+READ_TIME = {
+    "postgresql": "SELECT extract(epoch FROM clock_timestamp())",
+    "mysql": "SELECT unix_timestamp(now(6))",
+}
+
+OPERATORS = {
+    **{name: getattr(operator, name) for name in ("eq", "ne", "lt", "gt")},
+    "lte": operator.le,
+    "gte": operator.ge,
+}
 
 
 class _VersionMismatchError(Exception):
     """A row doesn't have the required version."""
 
 
-class _UncertainCommitError(Exception):
-    """A transaction may or may not have been committed."""
+class SQLBackend(SQLConnections):
+    """A SQL database. See `DatabaseBackend` for the methods."""
 
-
-class SQLBackend:
-    """A backend for any SQL database. Subclasses supply the dialect.
-
-    Args:
-        driver: A DB-API 2.0 (PEP 249) module.
-        connections: The size of the connection pool.
-    """
-
-    blocks = True
     has_transactions = True
 
-    _types: Mapping[FieldKind, tuple[str, str]]
-    """Maps each field kind to its column type, as named in the catalog, and its type modifiers."""
-    _list_columns: str
-    """A query that returns the table, name and type of every column, in column order."""
-    _read_time: str
-    """A query that returns the current Unix time."""
-    _begin = "BEGIN"
-    _max_age = CONNECTION_MAX_AGE
-
-    def __init__(self, driver: Any, connections: int) -> None:
-        self._driver: Any = driver
-        self._missing_table_error: type[Exception] = driver.ProgrammingError
-        """The exception that the driver raises for a missing table."""
-        self._connections = connections
-        self._idle = self._new_pool()
-
-    # Connections.
-
-    def _connect(self) -> Any:
-        """Open a new driver connection in autocommit mode."""
-        raise NotImplementedError
-
-    def _socket(self, connection: Any) -> int | None:
-        """Return the file descriptor of a connection's socket, or None if it is closed."""
-        raise NotImplementedError
-
-    def _is_open(self, connection: Any) -> bool:
-        """Return whether an idle connection is still usable.
-
-        A socket becomes readable when the server closes the connection. Polling the socket is
-        cheaper than sending a ping, which would cost as much as reading a record.
-        """
-        socket = self._socket(connection)
-        if socket is None:
-            return False
-        poll = select.poll()
-        poll.register(socket, select.POLLIN)
-        return not poll.poll(0)
-
-    def _new_pool(self) -> LifoQueue[tuple[Any, float]]:
-        """Return an empty pool, in which each slot holds a connection and its expiry time."""
-        pool = LifoQueue[tuple[Any, float]]()
-        for _ in range(self._connections):
-            pool.put((None, math.inf))
-        return pool
-
-    @contextmanager
-    def _cursor(self) -> Iterator[Any]:
-        """Check out a connection for this thread, and yield a cursor on it."""
-        pool = self._idle
-        connection, end = pool.get()
-        try:
-            if connection is not None and (monotonic() > end or not self._is_open(connection)):
-                connection.close()
-                connection = None
-            if connection is None:
-                connection, end = self._connect(), monotonic() + self._max_age
-            with closing(connection.cursor()) as cursor:
-                yield cursor
-        finally:
-            if connection is not None and pool is not self._idle:  # `close` has retired this pool.
-                connection.close()
-                connection = None
-            pool.put((connection, end))
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Any]:
-        with self._cursor() as cursor:
-            cursor.execute(self._begin)
-            try:
-                yield cursor
-                try:
-                    cursor.execute("COMMIT")
-                except self._driver.Error as error:
-                    raise _UncertainCommitError(str(error)) from error
-            except BaseException:
-                with suppress(self._driver.Error):  # The connection may have been lost.
-                    cursor.execute("ROLLBACK")
-                raise
-
-    def _execute(
-        self, cursor: Any, statement: str, values: Sequence[Any], *, prepare: bool = False
-    ) -> None:
-        """Execute a statement that uses `?` placeholders.
-
-        Args:
-            prepare: Whether the server may cache the query plan and reuse it for all parameter
-                values.
-        """
-        cursor.execute(statement.replace("?", "%s"), values)
-
-    def classify_error(self, error: Exception) -> type[MicroosError] | None:
-        """See `DatabaseBackend`. Writes are transactional, so only commits can be in doubt."""
-        if isinstance(error, _UncertainCommitError):
-            return UncertainError
-        driver = self._driver
-        temporary = (driver.OperationalError, driver.InterfaceError, driver.InternalError)
-        if isinstance(error, (*temporary, OSError)):  # A missing TLS certificate raises OSError.
-            return UnavailableError
-        return RejectedError if isinstance(error, driver.Error) else None
-
-    def close(self) -> None:
-        """See `DatabaseBackend`."""
-        pool, self._idle = self._idle, self._new_pool()
-        for connection, _ in [pool.get() for _ in range(pool.qsize())]:
-            if connection is not None:
-                connection.close()
-            pool.put((None, math.inf))  # Another thread may be about to use this pool.
+    def __init__(self, url: str, threads: int) -> None:
+        super().__init__(url, threads)
+        self.blocks = not self.is_in_memory
+        self._quote = self.engine.dialect.identifier_preparer.quote_identifier
+        self._file: tuple[int, int] | None = None
+        """The device and inode numbers of the open SQLite file."""
 
     # Tables.
 
     def identify(self, proposed: str) -> str:
-        """See `DatabaseBackend`."""
-        try:
-            row = self.read(ID_TABLE, "id")
-        except self._missing_table_error:
-            self.prepare(ID_TABLE, {})
-            row = None
-        if row is None:
-            # Another node may win the race, so read the ID back.
-            self.write([RowWrite(ID_TABLE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
-            row = self.read(ID_TABLE, "id")
-            assert row is not None
+        if self._file_identity() != self._file:
+            self.close()  # The file was deleted or replaced, and open connections would keep it.
+        with self.diagnosing():
+            try:
+                row = self.read(ID_TABLE, "id")
+            except self.driver.Error as error:
+                if self.classify_error(error) is not RejectedError:
+                    raise
+                self.prepare(ID_TABLE, {})
+                row = None
+            if row is None:
+                # Another node may win the race, so read the ID back.
+                self.write([RowWrite(ID_TABLE, StoredRow("id", 1, 0, NEVER, proposed), {}, 0)])
+                row = self.read(ID_TABLE, "id")
+                assert row is not None
+        self._file = self._file_identity()
         return row.data
 
+    def _file_identity(self) -> tuple[int, int] | None:
+        if self.kind == "sqlite" and self.url.database:
+            with suppress(OSError):
+                found = os.stat(self.url.database)
+                return found.st_dev, found.st_ino
+        return None
+
     def time(self) -> float | None:
-        """See `DatabaseBackend`."""
-        with self._cursor() as cursor:
-            cursor.execute(self._read_time)
-            (time,) = cursor.fetchone()
-        return float(time)
+        if self.kind not in READ_TIME:
+            return None
+        with self.connect() as connection:
+            return float(connection.exec_driver_sql(READ_TIME[self.kind]).scalar_one())
 
     def tables(self) -> Mapping[str, FieldKinds]:
-        """See `DatabaseBackend`."""
-        found = self._tables()
-        found.pop(ID_TABLE, None)
-        return found
+        return {name: fields for name, fields in self._tables().items() if name != ID_TABLE}
 
-    def _tables(self) -> dict[str, FieldKinds]:
-        kinds = {type: kind for kind, (type, _) in self._types.items()}
+    def _tables(self) -> Mapping[str, FieldKinds]:
+        # The catalog omits lengths and collations.
+        kinds = {
+            types[self.kind].partition("(")[0].partition(" COLLATE")[0]: kind
+            for kind, types in COLUMN_TYPES.items()
+        }
         found: dict[str, dict[str, FieldKind]] = {}
-        with self._cursor() as cursor:
-            cursor.execute(self._list_columns)
-            for table, column, type in cursor:
+        with self.connect() as connection:
+            for table, column, type in connection.exec_driver_sql(LIST_COLUMNS[self.kind]):
                 if column == "_id":
                     found[table] = {}
-                elif table in found and not column.startswith("_") and type in kinds:
-                    found[table][column] = kinds[type]
-        return dict(found)
+                elif table in found and not column.startswith("_") and type.lower() in kinds:
+                    found[table][column] = kinds[type.lower()]
+        return found
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
-        """See `DatabaseBackend`."""
         while True:
             known = self._tables().get(table)
             new = {name: kind for name, kind in fields.items() if name not in (known or {})}
-            if known is not None and not new:
+            statements = self._create_table(table) if known is None else []
+            statements += self._add_columns(table, new) if new else []
+            if not statements:
                 return
-            types = {name: " ".join(self._types[kind]) for name, kind in new.items()}
             try:
-                with self._transaction() as cursor:
-                    if known is None:
-                        for statement in self._create_table(table):
-                            cursor.execute(statement)
-                    if new:
-                        for statement in self._add_columns(table, types):
-                            cursor.execute(statement)
-            except self._driver.Error:
+                with self.transaction() as connection:
+                    for statement in statements:
+                        connection.exec_driver_sql(statement)
+            except self.driver.Error:
                 if self._tables().get(table) == known:
                     raise
                 # Another node changed the table concurrently, so start over.
 
-    def _create_table(self, table: str) -> Iterator[str]:
-        """Yield the statements that create a table with no indexed fields."""
-        raise NotImplementedError
+    # MySQL has no transactional DDL, so each change must be a single statement there. SQLAlchemy
+    # Core can express neither that nor `ADD COLUMN`.
 
-    def _add_columns(self, table: str, types: Mapping[str, str]) -> Iterator[str]:
-        """Yield the statements that add indexed columns, given their SQL types by name."""
-        raise NotImplementedError
+    def _create_table(self, table: str) -> list[str]:
+        text, integer = COLUMN_TYPES["text"][self.kind], COLUMN_TYPES["integer"][self.kind]
+        start = (
+            f"CREATE TABLE {self._quote(table)} (_id {text} PRIMARY KEY, _version {integer} NOT "
+            f"NULL, _created {integer} NOT NULL, _expires {integer} NOT NULL"
+        )
+        if self.kind == "mysql":
+            return [f"{start}, _data mediumtext NOT NULL, INDEX (_expires)) {MYSQL_TABLE_OPTIONS}"]
+        # Use a partial index, which excludes rows without a TTL.
+        index = f"{self._create_index(table, '_expires')} (_expires) WHERE _expires < {NEVER}"
+        return [f"{start}, _data text NOT NULL)", index]
+
+    def _add_columns(self, table: str, fields: FieldKinds) -> list[str]:
+        alter, quote = f"ALTER TABLE {self._quote(table)}", self._quote
+        added = {
+            name: f"ADD COLUMN {quote(name)} {COLUMN_TYPES[kind][self.kind]}"
+            for name, kind in fields.items()
+        }
+        if self.kind == "mysql":
+            parts = ", ".join(f"{added[name]}, ADD INDEX ({quote(name)}, _id)" for name in fields)
+            return [f"/*M! SET STATEMENT max_statement_time = 0 FOR */ {alter} {parts}"]
+        return [
+            *(["SET LOCAL statement_timeout = 0"] if self.kind == "postgresql" else []),
+            *(f"{alter} {part}" for part in added.values()),
+            *(f"{self._create_index(table, name)} ({quote(name)}, _id)" for name in fields),
+        ]
+
+    def _create_index(self, table: str, column: str) -> str:
+        name = f"{table}.{column}"
+        if len(name) > INDEX_NAME_LENGTH:
+            name = f"{name[: INDEX_NAME_LENGTH - 17]}.{xxh3(name.encode()):016x}"
+        return f"CREATE INDEX {self._quote(name)} ON {self._quote(table)}"
 
     # Rows.
 
     def read(self, table: str, id: str) -> StoredRow | None:
-        """See `DatabaseBackend`."""
-        with self._cursor() as cursor:
-            statement = f'SELECT {COLUMNS} FROM "{table}" WHERE _id = ?'
-            self._execute(cursor, statement, (id,), prepare=True)
+        # Every write begins with a read too. Using the driver's cursor halves the CPU time, and is
+        # the only way to ask psycopg for a prepared statement.
+        marker = "?" if self.kind == "sqlite" else "%s"
+        query = f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE _id = {marker}"
+        options = {"prepare": True} if self.kind == "postgresql" else {}
+        with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
+            cursor.execute(query, (id,), **options)
             row = cursor.fetchone()
         return None if row is None else StoredRow(*row)
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
-        """See `DatabaseBackend`."""
         try:
-            with self._transaction() as cursor:
+            with self.transaction() as connection:
                 for write in writes:
-                    self._write(cursor, write)
-        except (_VersionMismatchError, self._driver.IntegrityError):
+                    _write(connection, write)
+        except (_VersionMismatchError, self.driver.IntegrityError):
             return False
         return True
 
-    def _write(self, cursor: Any, write: RowWrite) -> None:
-        row = write.row
-        # Delete and reinsert the row, which also clears any columns added by other nodes.
-        if write.version and not self._delete(cursor, write.table, row.id, write.version):
-            raise _VersionMismatchError
-        names = "".join(f', "{name}"' for name in write.fields)
-        values = (row.id, row.version, row.created, row.expires, row.data, *write.fields.values())
-        statement = (
-            f'INSERT INTO "{write.table}" ({COLUMNS}{names}) VALUES ({_placeholders(values)})'
-        )
-        self._execute(cursor, statement, values)
-
     def delete(self, table: str, id: str, version: int) -> bool:
-        """See `DatabaseBackend`."""
-        with self._transaction() as cursor:
-            return self._delete(cursor, table, id, version)
-
-    def _delete(self, cursor: Any, table: str, id: str, version: int) -> bool:
-        self._execute(
-            cursor, f'DELETE FROM "{table}" WHERE _id = ? AND _version = ?', (id, version)
-        )
-        return bool(cursor.rowcount)
+        with self.transaction() as connection:
+            return _delete(connection, table, id, version)
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
-        """See `DatabaseBackend`."""
-        with self._transaction() as cursor:
-            self._execute(cursor, f'DELETE FROM "{table}" WHERE _id IN ({_placeholders(ids)})', ids)
+        rows = _table(table)
+        with self.transaction() as connection:
+            connection.execute(rows.delete().where(rows.c._id.in_(ids)))
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
-        """See `DatabaseBackend`."""
-        where, values = _where(query.conditions, query.now)
-        direction, sign = ("DESC", "<") if query.reverse else ("ASC", ">")
-        order, field = f"_id {direction}", f'"{query.order}"'
+        rows = _table(table)
+        keys = [_column(query.order), rows.c._id] if query.order else [rows.c._id]
+        where = _where(rows, query)
         if query.order:
-            order = f"{field} {direction}, {order}"
-            where += f" AND {field} IS NOT NULL"
+            where.append(keys[0].is_not(None))
         if query.after is not None:
-            value, id = query.after
+            value, id = map(_parameter, query.after)
+            after = operator.lt if query.reverse else operator.gt
             if query.order:
                 # The two conditions are redundant, but MySQL can only use the index with the first
                 # form, and PostgreSQL only with the second.
-                where += f" AND {field} {sign}= ? AND ({field}, _id) {sign} (?, ?)"
-                values += [value, value, id]
+                where.append(keys[0] <= value if query.reverse else keys[0] >= value)
+                where.append(after(sa.tuple_(*keys), sa.tuple_(value, id)))
             else:
-                where += f" AND _id {sign} ?"
-                values.append(id)
-        statement = f'SELECT {COLUMNS} FROM "{table}" WHERE {where} ORDER BY {order} LIMIT ?'
-        with self._cursor() as cursor:
-            self._execute(cursor, statement, (*values, query.limit))
-            return [StoredRow(*row) for row in cursor]
+                where.append(after(rows.c._id, id))
+        order = [key.desc() if query.reverse else key for key in keys]
+        statement = rows.select().where(*where).order_by(*order).limit(query.limit)
+        with self.connect() as connection:
+            return [StoredRow(*row) for row in connection.execute(statement).all()]
 
     def count(self, table: str, query: RowQuery) -> int:
-        """See `DatabaseBackend`."""
-        where, values = _where(query.conditions, query.now)
-        with self._cursor() as cursor:
-            self._execute(cursor, f'SELECT COUNT(*) FROM "{table}" WHERE {where}', values)
-            (count,) = cursor.fetchone()
-        return int(count)
+        rows = _table(table)
+        statement = sa.select(sa.func.count()).select_from(rows).where(*_where(rows, query))
+        with self.connect() as connection:
+            return int(connection.scalar(statement))
 
     def purge(self, table: str, now: int) -> bool:
-        """See `DatabaseBackend`."""
-        # The first condition lets SQLite and PostgreSQL use the partial index.
-        expired = f'FROM "{table}" WHERE _expires < {NEVER} AND _expires <= ?'
-        with self._transaction() as cursor:
-            self._execute(cursor, f"SELECT _id {expired} LIMIT {PURGE_BATCH_SIZE}", (now,))
-            ids = [id for (id,) in cursor]
-            if ids:
-                self._execute(
-                    cursor, f"DELETE {expired} AND _id IN ({_placeholders(ids)})", (now, *ids)
-                )
+        rows = _table(table)
+        # The literal lets SQLite and PostgreSQL use the partial index.
+        expired = (rows.c._expires < sa.literal_column(str(NEVER)), rows.c._expires <= now)
+        with self.transaction() as connection:
+            found = sa.select(rows.c._id).where(*expired).limit(PURGE_BATCH_SIZE)
+            if ids := connection.scalars(found).all():
+                connection.execute(rows.delete().where(*expired, rows.c._id.in_(ids)))
         return len(ids) == PURGE_BATCH_SIZE
 
 
-def _placeholders(values: Sequence[Any]) -> str:
-    return ", ".join("?" * len(values))
+def _column(name: str, of: type = object) -> sa.ColumnClause[Any]:
+    # Always quote, because SQLAlchemy doesn't know every server version's reserved words.
+    return sa.column(sa.quoted_name(name, True), PARAMETER_TYPES.get(of))
 
 
-def _where(conditions: Sequence[FieldCondition], now: int) -> tuple[str, list[Any]]:
-    """Return a WHERE clause for the conditions, along with its parameters."""
-    parts, values = ["_expires > ?"], [now]
-    for condition in conditions:
-        field, value = f'"{condition.field}"', condition.value
+def _parameter(value: object) -> sa.BindParameter[Any]:
+    return sa.literal(value, PARAMETER_TYPES.get(type(value)))
+
+
+@lru_cache(1024)
+def _table(name: str, fields: tuple[tuple[str, type], ...] = ()) -> sa.TableClause:
+    columns = (_column(*each) for each in (*ROW_COLUMNS.items(), *fields))
+    return sa.table(sa.quoted_name(name, True), *columns)
+
+
+# Reusing a statement saves SQLAlchemy from computing its cache key again.
+
+
+@lru_cache(1024)
+def _insert_statement(table: str, fields: tuple[tuple[str, type], ...]) -> sa.Insert:
+    return _table(table, fields).insert()
+
+
+@lru_cache(1024)
+def _delete_statement(table: str) -> sa.Delete:
+    rows = _table(table)
+    id, version = sa.bindparam("id", type_=sa.String), sa.bindparam("version", type_=sa.BigInteger)
+    return rows.delete().where(rows.c._id == id, rows.c._version == version)
+
+
+def _write(connection: sa.Connection, write: RowWrite) -> None:
+    row = write.row
+    # Delete and reinsert the row, which also clears any columns added by other nodes.
+    if write.version and not _delete(connection, write.table, row.id, write.version):
+        raise _VersionMismatchError
+    fields = tuple((name, type(value)) for name, value in write.fields.items())
+    values = zip(
+        ROW_COLUMNS, (row.id, row.version, row.created, row.expires, row.data), strict=True
+    )
+    connection.execute(_insert_statement(write.table, fields), {**dict(values), **write.fields})
+
+
+def _delete(connection: sa.Connection, table: str, id: str, version: int) -> bool:
+    return connection.execute(_delete_statement(table), {"id": id, "version": version}).rowcount > 0
+
+
+def _where(rows: sa.TableClause, query: RowQuery) -> list[sa.ColumnElement[bool]]:
+    found = [rows.c._expires > query.now]
+    for condition in query.conditions:
+        field, value = _column(condition.field), condition.value
         if value is None:
-            parts.append(f"{field} IS NULL")
+            found.append(field.is_(None))
         elif condition.operator == "in":
-            parts.append(f"{field} IN ({_placeholders(value)})")
-            values += value
+            found.append(_column(condition.field, type(value[0])).in_(value))
         else:
-            parts.append(f"{field} {OPERATORS[condition.operator]} ?")
-            values.append(value)
-    return " AND ".join(parts), values
-
-
-def check_url(kind: str, name: str | None) -> None:
-    """Validate the database name that was parsed from a server URL.
-
-    Args:
-        name: The database name, or None if the URL couldn't be parsed.
-
-    Raises:
-        ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
-    """
-    # An unescaped slash in the password terminates the URL's authority component early, leaving "@"
-    # in the database name.
-    if not name or "@" in name:
-        problem = "missing database name" if name == "" else "bad format or unknown option"
-        raise ValueError(
-            f"invalid database URL ({problem}): expected "
-            f"{kind}://USER:PASSWORD@HOST:PORT/DATABASE; percent-encode any special characters in "
-            "the password"
-        )
+            found.append(OPERATORS[condition.operator](field, _parameter(value)))
+    return found

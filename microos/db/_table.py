@@ -394,8 +394,7 @@ class Table(Handle, Generic[T]):
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:
         check_publishable(topic)
-        self._events._require_write(topic)
-        return self._events._record(topic, value, id, "", {}, "")
+        return self._events.topic(topic)._outbox_record(value, id, "", {}, "")
 
     # Encoding.
 

@@ -895,6 +895,20 @@ class Topic(Handle, Generic[T]):
         due = 0.0 if delay is None and at is None else self._events._tasks()._due_time(delay, at)
         return await in_node(self._store(records, timeout, due))
 
+    def _outbox_record(
+        self, value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
+    ) -> EventRecord:
+        """Validate, authorize and trace an event that an outbox will publish later."""
+        events = self._events
+        check_publishable(self.name)
+        events._require_write(self.name)
+        record = events._record(
+            self.name, value, key, id, metadata, content_type, codec=self._codec
+        )
+        fields = {EVENT_ID: id} if id else {}
+        with events._kernel.telemetry.recorder.span("publish", self.name, fields) as span:
+            return msgspec.structs.replace(record, span=span._encode_event_context())
+
     async def _store(
         self, records: Sequence[EventRecord], timeout: float, due: float = 0.0
     ) -> list[str]:

@@ -48,11 +48,13 @@ class LeaderTask(msgspec.Struct, frozen=True):
     function: Callable[..., Any]
     timeout: float = math.inf
     """Unlike an endpoint, a leader task has no time limit."""
+    wait_until_able: Callable[[], Awaitable[None]] | None = None
+    """Awaited before each campaign, so that an outage doesn't escalate the backoff."""
 
     @property
     def election(self) -> str:
         """The name of the task's election."""
-        return f"{self.service}.{self.name}"
+        return f"{self.service}.{self.name}" if self.service else self.name
 
     @property
     def takes_lease(self) -> bool:
@@ -118,6 +120,8 @@ class LeaderTasks:
             await wait_for_token(math.inf)
         restarts = 0
         while True:
+            if task.wait_until_able is not None:
+                await task.wait_until_able()
             started_at, reason, trace = self._clock.now(), "the function returned", ""
             activity, was_elected = Activity(), False
             try:

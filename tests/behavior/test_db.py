@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 
 import pytest
+import sqlalchemy
 from pydantic import BaseModel
+from sqlalchemy.orm import Session
 
+import microos
 from microos import ConflictError, RejectedError
 from tests.behavior.app import App
 
@@ -86,3 +90,35 @@ async def test_invalid_arguments_of_serve_are_rejected(app: App) -> None:
     ):
         with pytest.raises(ValueError, match=problem):
             await db.serve(name, "sqlite://", threads=threads)
+
+
+async def test_an_event_is_committed_in_the_applications_own_session(
+    app: App, tmp_path: Path
+) -> None:
+    engine = sqlalchemy.create_engine(
+        f"sqlite:///{tmp_path}/shop.db", poolclass=sqlalchemy.NullPool
+    )
+    table = microos.db.outbox_table(sqlalchemy.MetaData())
+    table.create(engine)
+    node = await app.open(microos.Service("orders"))
+    outbox = await node.db.outbox(engine, table)
+    placed, order = node.event.topic("order.placed", Order), Order(customer="ann", total=12)
+
+    async with placed.subscribe() as events:
+        with microos.trace.span("checkout"), Session(engine) as session:
+            trace = microos.trace.headers()["traceparent"].split("-")[1]
+            outbox.publish(session, placed, order, key="rolled back")
+            session.rollback()
+            with pytest.raises(TypeError):
+                outbox.publish(session, placed, 12)
+            id = outbox.publish(session, placed, order, key="o-1", metadata={"tenant": "eu"})
+            session.commit()
+        event = await anext(events)
+
+    assert (event.id, event.key, event.value) == (id, "o-1", order)
+    assert (event.metadata, event.origin, event.trace) == (
+        {"tenant": "eu"},
+        "orders",
+        trace,
+    )
+    assert node.db.all() == ()

@@ -68,6 +68,16 @@ def test_an_application_and_the_command_line_use_the_same_records(tmp_path: Path
         eventually(lambda: nodes.all[0].terminate() == 0, "the node has stopped")
 
 
+def test_a_wrong_password_stops_the_daemon(tmp_path: Path, postgresql: str) -> None:
+    with Processes(tmp_path) as nodes:
+        (node,) = nodes.make(1, "--db", f"shop={postgresql.replace(':secret@', ':hidden@')}")
+        node.start()
+        assert node.wait() == 2
+        assert "--db shop: " in node.log_text()
+        assert "password authentication failed" in node.log_text()
+        assert "hidden" not in node.log_text()
+
+
 def test_an_invalid_url_is_reported_without_its_password(tmp_path: Path) -> None:
     with Processes(tmp_path) as nodes:
         (node,) = nodes.make(1, "--db", "shop=oracle://ann:hidden@10.0.0.5/shop")

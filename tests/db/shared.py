@@ -1,12 +1,21 @@
-"""A database server for simulated nodes: `shared://NODE:PASSWORD@SERVER`."""
+"""Shared helpers, and a database server for simulated nodes: `shared://NODE:PASSWORD@SERVER`."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from tests.db.third_party import Dictionary
+
+
+@contextmanager
+def cursor_of(backend: Any) -> Iterator[Any]:
+    """Yield a driver's cursor on one of a SQL backend's pooled connections."""
+    with backend.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
+        yield cursor
 
 
 class Server:

@@ -12,7 +12,7 @@ import microos
 from microos.db import _service as service
 from microos.db._database import Database
 from microos.db._messages import TableDefinition
-from microos.db._sqlite import SQLiteBackend
+from microos.db._sql import SQLBackend
 from microos.errors import RejectedError, UnavailableError
 
 
@@ -85,7 +85,7 @@ async def test_cancelling_serve_releases_the_name_and_closes_the_connections(
 ) -> None:
     connecting, may_connect, closed = threading.Event(), threading.Event(), threading.Event()
 
-    def identify(self: SQLiteBackend, proposed: str) -> str:
+    def identify(self: SQLBackend, proposed: str) -> str:
         connecting.set()
         assert may_connect.wait(30.0)
         return proposed
@@ -95,8 +95,8 @@ async def test_cancelling_serve_releases_the_name_and_closes_the_connections(
         async with microos.open() as node:
             await node.wait_ready()
             with monkeypatch.context() as patch:
-                patch.setattr(SQLiteBackend, "identify", identify)
-                patch.setattr(SQLiteBackend, "close", lambda self: closed.set())
+                patch.setattr(SQLBackend, "identify", identify)
+                patch.setattr(SQLBackend, "close", lambda self: closed.set())
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(node.db.serve, "shop", url)
                     assert await trio.to_thread.run_sync(connecting.wait, 10.0)

@@ -8,14 +8,14 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import cast
-from unittest.mock import MagicMock
+from typing import Any, cast
 
 import psycopg
 import pymysql
 import pytest
+import sqlalchemy
 import trio
 
 from microos._base import limits
@@ -23,13 +23,13 @@ from microos._security.keyring import format_key
 from microos.db import _service as service
 from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
+from microos.db._engine import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.db._messages import SearchRequest, TableDefinition
-from microos.db._mysql import MySQLBackend
-from microos.db._postgresql import PostgreSQLBackend
-from microos.db._sql import IDLE_TIMEOUT, STATEMENT_TIMEOUT
+from microos.db._sql import SQLBackend
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.acceptance.test_databases import known
+from tests.db.shared import cursor_of
 from tests.servers.databases import Server, running
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -51,27 +51,22 @@ def server(request: pytest.FixtureRequest) -> Iterator[Server]:
 
 
 @pytest.fixture
-def backend(server: Server) -> Iterator[PostgreSQLBackend | MySQLBackend]:
-    backend = cast(PostgreSQLBackend | MySQLBackend, open_backend(server.url, THREADS))
+def backend(server: Server) -> Iterator[SQLBackend]:
+    backend = cast(SQLBackend, open_backend(server.url, THREADS))
     yield backend
     backend.close()
 
 
 def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
-    backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
+    backend: SQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connections, creations = list[object](), list[str]()
-    connect, create = backend._connect, backend._create_table
+    connections, creations, create = list[Any](), list[str](), backend._create_table
 
-    def connection() -> object:
-        connections.append(connect())
-        return connections[-1]
-
-    def creation(table: str) -> Iterator[str]:
+    def creation(table: str) -> list[str]:
         creations.append(table)
         return create(table)
 
-    monkeypatch.setattr(backend, "_connect", connection)
+    sqlalchemy.event.listen(backend.engine, "connect", lambda new, _: connections.append(new))
     monkeypatch.setattr(backend, "_create_table", creation)
     database = Database("shop", backend, time.time)
 
@@ -88,34 +83,33 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     assert len(connections) <= THREADS
     assert len(creations) == 1
 
-    with backend._cursor() as cursor:
-        used = cursor.connection
+    with cursor_of(backend) as cursor:
         backend.close()
         cursor.execute("SELECT 1")
-    assert [backend._socket(each) for each in {used, *connections}] == [None] * len(connections)
+    assert all(not each.open if backend.kind == "mysql" else each.closed for each in connections)
 
 
-def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> None:
+def test_searches_use_the_indexes(backend: SQLBackend) -> None:
     database = Database("shop", backend, time.time)
     database.count(SCHEMA, {})  # Creates the table.
     rows = [
         (f"o-{n:05}", 1, 1, NEVER, f'{{"total":{n}}}', f"c-{n % CUSTOMERS}", n)
         for n in range(RECORDS)
     ]
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.executemany("INSERT INTO orders VALUES (%s, %s, %s, %s, %s, %s, %s)", rows)
-        cursor.execute(
-            "ANALYZE TABLE orders" if isinstance(backend, MySQLBackend) else "ANALYZE orders"
-        )
+        cursor.execute("ANALYZE TABLE orders" if backend.kind == "mysql" else "ANALYZE orders")
+
+    executed: list[tuple[Any, ...]] = []
+    sqlalchemy.event.listen(
+        backend.engine, "before_cursor_execute", lambda *call: executed.append(call)
+    )
 
     def plan(search: SearchRequest) -> str:
         """Return PostgreSQL's query plan, or the name of the index that MySQL uses."""
-        recorder = MagicMock()
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(backend, "_cursor", lambda: nullcontext(recorder))
-            database.search(SCHEMA, search)
-        statement, values = recorder.execute.call_args.args
-        with backend._cursor() as cursor:
+        database.search(SCHEMA, search)
+        statement, values = executed[-1][2:4]
+        with cursor_of(backend) as cursor:
             cursor.execute(f"EXPLAIN {statement}", values)
             names = [column[0] for column in cursor.description]
             column = names.index("key") if "key" in names else 0
@@ -124,7 +118,7 @@ def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> 
     page = database.search(SCHEMA, SearchRequest(order_by="total", limit=100))
     for search, field in (
         (SearchRequest({"customer": "c-7"}), "customer"),
-        (SearchRequest({"customer__prefix": "c-77"}), "customer"),
+        (SearchRequest({"customer__prefix": "c-777"}), "customer"),
         (SearchRequest({"customer__in": ["c-7", "c-8"]}), "customer"),
         (SearchRequest({"customer": None}), "customer"),
         (SearchRequest({"total__gte": RECORDS - 20}), "total"),
@@ -132,10 +126,10 @@ def test_searches_use_the_indexes(backend: PostgreSQLBackend | MySQLBackend) -> 
         (SearchRequest(order_by="total", after=page.next), "total"),
         (SearchRequest(), ""),
     ):
-        if isinstance(backend, MySQLBackend):
+        if backend.kind == "mysql":
             assert plan(search) == (field or "PRIMARY")
         else:
-            assert f" orders_{field}__id_idx" if field else " orders_pkey" in plan(search)
+            assert (f'"orders.{field}"' if field else " orders_pkey") in plan(search)
 
 
 @pytest.mark.parametrize("has_pooler", [False, True])
@@ -144,36 +138,34 @@ def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
 ) -> None:
     if has_pooler:  # A pooler reports its own backend ID.
         monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", -1)
-    backend = cast(PostgreSQLBackend, open_backend(postgresql, 1))
+    backend = cast(SQLBackend, open_backend(postgresql, 1))
     backend.prepare("prepared", {})
 
     for id in ("a", "b"):
         assert backend.read("prepared", id) is None
 
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.execute("SELECT count(*) FROM pg_prepared_statements")
         assert cursor.fetchone() == (0 if has_pooler else 1,)
     backend.close()
 
 
-def test_a_restarted_server_is_used_without_an_error(
-    server: Server, backend: PostgreSQLBackend | MySQLBackend
-) -> None:
+def test_a_restarted_server_is_used_without_an_error(server: Server, backend: SQLBackend) -> None:
     def write(id: str) -> bool:
         return backend.write([RowWrite("restarts", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
 
     def fails_as(expected: type[Exception], *, in_transaction: bool) -> None:
         """Drop the connection during a transaction."""
-        with pytest.raises(Exception, match=r".") as raised, backend._transaction() as cursor:
-            cursor.execute("DELETE FROM restarts")
+        with pytest.raises(Exception, match=r".") as raised, backend.transaction() as connection:
+            connection.exec_driver_sql("DELETE FROM restarts")
             server.stop()
             if in_transaction:
-                cursor.execute("DELETE FROM restarts")
+                connection.exec_driver_sql("DELETE FROM restarts")
         assert backend.classify_error(raised.value) is expected
 
     backend.prepare("restarts", {})
     # Open every connection in the pool.
-    with backend._cursor(), backend._cursor(), backend._cursor():
+    with cursor_of(backend), cursor_of(backend), cursor_of(backend):
         assert write("a")
 
     fails_as(UnavailableError, in_transaction=True)
@@ -184,7 +176,7 @@ def test_a_restarted_server_is_used_without_an_error(
     assert write("b")
     fails_as(UncertainError, in_transaction=False)
     server.start()
-    with backend._cursor(), backend._cursor(), backend._cursor():
+    with cursor_of(backend), cursor_of(backend), cursor_of(backend):
         assert backend.read("restarts", "a") is not None
 
     with pytest.raises(Exception, match=r"(?i)missing") as rejected:
@@ -210,9 +202,9 @@ def test_nodes_can_add_fields_to_one_table_concurrently(server: Server) -> None:
         backend.close()
 
 
-def test_statements_have_a_time_limit(backend: PostgreSQLBackend | MySQLBackend) -> None:
-    is_mysql = isinstance(backend, MySQLBackend)
-    with backend._cursor(), backend._cursor() as cursor:
+def test_statements_have_a_time_limit(backend: SQLBackend) -> None:
+    is_mysql = backend.kind == "mysql"
+    with cursor_of(backend), cursor_of(backend) as cursor:
         cursor.execute("SELECT @@max_statement_time" if is_mysql else "SHOW statement_timeout")
         assert cursor.fetchone() == (STATEMENT_TIMEOUT if is_mysql else f"{STATEMENT_TIMEOUT}s",)
         name = "idle_transaction_timeout" if is_mysql else "idle_in_transaction_session_timeout"
@@ -235,7 +227,7 @@ class Order:
 
 @pytest.mark.sim
 def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outage(
-    server: Server, backend: PostgreSQLBackend | MySQLBackend, monkeypatch: pytest.MonkeyPatch
+    server: Server, backend: SQLBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stack = ExitStack()
 
@@ -246,10 +238,10 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
         return found
 
     monkeypatch.setattr(service, "open_backend", opened)
-    is_mysql = isinstance(backend, MySQLBackend)
+    is_mysql = backend.kind == "mysql"
 
     def administer(*statements: str) -> None:
-        with backend._cursor() as cursor:
+        with cursor_of(backend) as cursor:
             for statement in statements:
                 cursor.execute(statement)
 
@@ -276,10 +268,11 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
                 await orders.read("o")
             errors.append(str(raised.value))
 
-        server.stop()
         await node.config.set("db.shop.password", "first/pw", secret=True)
-        for number in (0, 1):
-            await cluster[number].db.serve("shop", url)
+        await cluster[0].db.serve("shop", url)
+        await known(cluster, "shop", 0)
+        server.stop()
+        await cluster[1].db.serve("shop", url)  # An outage of a known database is tolerated.
         await known(cluster, "shop")
         await fails()
         server.start()
@@ -334,19 +327,25 @@ def test_the_mysql_server_certificate_is_verified(
     context = ssl.create_default_context()
     monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
     backend = open_backend(f"mysql://shop:secret@db/shop?ssl_ca=ca.pem{option}", 1)
-    pymysql.Connection(defer_connect=True, **cast(MySQLBackend, backend)._options)
+    pymysql.Connection(defer_connect=True, **cast(SQLBackend, backend)._options)
 
     assert context.verify_mode is ssl.CERT_REQUIRED
     assert context.check_hostname is checks_name
 
 
-@pytest.mark.parametrize(("kind", "driver"), [("postgresql", "psycopg"), ("mysql", "pymysql")])
+@pytest.mark.parametrize(
+    ("kind", "driver"), [("postgresql", "psycopg"), ("mysql", "pymysql"), ("sqlite", "sqlalchemy")]
+)
 def test_a_missing_driver_is_reported(
     kind: str, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
+    if driver == "sqlalchemy":
+        for name in ("microos.db._sql", "microos.db._engine"):
+            monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, driver, None)
-    with pytest.raises(ImportError, match=f"the `{kind}` extra; run pip install"):
+    with pytest.raises(
+        ImportError, match=f"the `{kind.removesuffix('ite')}` extra; run pip install"
+    ):
         open_backend(f"{kind}://db/shop", 1)
 
 
@@ -356,9 +355,32 @@ def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
         ("postgresql://shop:se/cret@db:port/shop", "bad format"),
         ("mysql://shop:secret@db", "missing database name"),
         ("mysql://shop:se/cret@db:port/shop", "bad format"),
-        ("mysql://shop:12/cret@db/shop", "bad format"),
+        ("mysql://shop:se@cret@db/shop", "bad format"),
+        ("sqlite://shop.db", "three slashes"),
         ("mysql://shop:secret@db/shop?sslmode=require", "unexpected keyword argument 'sslmode'"),
     ):
         with pytest.raises(ValueError, match=problem) as rejected:
             open_backend(url, 1)
         assert "cret" not in str(rejected.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("sqlite+aiosqlite:////shop.db", "sqlite+pysqlite:////shop.db"),
+        ("postgres://db/shop", "postgresql+psycopg://db/shop"),
+        ("postgresql+psycopg2://db/shop", "postgresql+psycopg://db/shop"),
+        ("mysql+aiomysql://db/shop?charset=utf8mb4", "mysql+pymysql://db/shop"),
+        ("mariadb://db/shop", "mysql+pymysql://db/shop"),
+    ],
+)
+def test_sqlalchemy_urls_are_accepted_with_any_driver(url: str, expected: str) -> None:
+    backend = cast(SQLBackend, open_backend(url, 1))
+
+    assert str(backend.engine.url.set(query={})) == expected
+
+
+def test_an_asyncpg_url_keeps_its_tls_mode() -> None:
+    backend = cast(SQLBackend, open_backend("postgresql+asyncpg://db/shop?ssl=verify-full", 1))
+
+    assert backend.engine.url.query["sslmode"] == "verify-full"

@@ -15,8 +15,9 @@ import pytest
 from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
 from microos.db._messages import SearchRequest, TableDefinition
-from microos.db._sqlite import SQLiteBackend
+from microos.db._sql import SQLBackend
 from microos.errors import RejectedError, UnavailableError
+from tests.db.shared import cursor_of
 
 SCHEMA = TableDefinition("orders", {"customer": "text", "total": "integer"})
 RECORDS = 100_000
@@ -24,11 +25,11 @@ CUSTOMERS = 1000
 
 
 @pytest.fixture(scope="module")
-def backend() -> Iterator[SQLiteBackend]:
+def backend() -> Iterator[SQLBackend]:
     """A table of 100,000 orders, of which each customer has 0.1%."""
-    backend = SQLiteBackend("sqlite://", 1)
+    backend = SQLBackend("sqlite://", 1)
     Database("shop", backend, time.time).count(SCHEMA, {})  # Creates the table.
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.execute(
             "WITH RECURSIVE numbers(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers "
             f"WHERE n < {RECORDS - 1}) INSERT INTO orders SELECT printf('o-%06d', n), 1, 1, "
@@ -53,7 +54,7 @@ def backend() -> Iterator[SQLiteBackend]:
     ids=str,
 )
 def test_a_search_reads_only_the_rows_that_it_needs(
-    backend: SQLiteBackend, search: SearchRequest, index: str
+    backend: SQLBackend, search: SearchRequest, index: str
 ) -> None:
     statements: list[str] = []
     steps = 0
@@ -62,11 +63,11 @@ def test_a_search_reads_only_the_rows_that_it_needs(
         nonlocal steps
         steps += 100
 
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.connection.set_trace_callback(statements.append)
         cursor.connection.set_progress_handler(count, 100)
     found = Database("shop", backend, time.time).search(SCHEMA, search)
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.connection.set_trace_callback(None)
         cursor.connection.set_progress_handler(None, 0)
         plan = str(cursor.execute(f"EXPLAIN QUERY PLAN {statements[-1]}").fetchall())
@@ -90,8 +91,8 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         connection.set_trace_callback(statements.append)
         return connection
 
-    monkeypatch.setattr(sqlite3, "connect", counting)
-    backend = SQLiteBackend(f"sqlite:///{tmp_path}/shop.db", 4)
+    monkeypatch.setattr(sqlite3.dbapi2, "connect", counting)
+    backend = SQLBackend(f"sqlite:///{tmp_path}/shop.db", 4)
     database = Database("shop", backend, time.time)
 
     def read() -> None:
@@ -105,51 +106,51 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         thread.join()
     backend.close()
 
-    assert connections <= 4
+    assert 0 < connections <= 4
     assert sum("CREATE TABLE" in statement for statement in statements) == 1
 
 
 def test_a_table_is_recreated_after_an_old_backup_is_restored() -> None:
-    backend = SQLiteBackend("sqlite://", 1)
+    backend = SQLBackend("sqlite://", 1)
     database = Database("shop", backend, time.time)
     assert database.read(SCHEMA, "o-1") is None
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.execute("DROP TABLE orders")
 
     database.purge()
     assert database.read(SCHEMA, "o-1") is None
 
 
-def test_all_expired_records_are_removed_together(backend: SQLiteBackend) -> None:
+def test_all_expired_records_are_removed_together(backend: SQLBackend) -> None:
     database = Database("shop", backend, time.time)
     database.count(TableDefinition("sessions", {}), {})
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         cursor.execute(
             "INSERT INTO sessions SELECT _id, 1, 1, 1, '' FROM orders ORDER BY _id LIMIT 2500"
         )
 
     database.purge()
 
-    with backend._cursor() as cursor:
+    with cursor_of(backend) as cursor:
         assert cursor.execute("SELECT COUNT(*) FROM sessions").fetchone() == (0,)
 
 
 def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
-    missing = SQLiteBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
+    missing = SQLBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
     with pytest.raises(sqlite3.OperationalError, match=r"cannot open .*missing/shop.db") as raised:
         missing.identify("")
     assert missing.classify_error(raised.value) is UnavailableError
 
     with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:
-        SQLiteBackend("sqlite://", 1).prepare("sqlite_orders", {})
+        SQLBackend("sqlite://", 1).prepare("sqlite_orders", {})
     assert missing.classify_error(raised.value) is RejectedError
 
 
 def test_writes_from_one_node_never_wait_for_the_file_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.db._sqlite.BUSY_TIMEOUT", 0.0)
-    backend = SQLiteBackend(f"sqlite:///{tmp_path}/shop.db", 8)
+    monkeypatch.setattr("microos.db._engine.BUSY_TIMEOUT", 0.0)
+    backend = SQLBackend(f"sqlite:///{tmp_path}/shop.db", 8)
     backend.prepare("orders", {})
 
     def write(number: int) -> bool:

@@ -11,7 +11,7 @@ from microos.db._backend import FieldKinds, FieldValue, RowQuery, RowWrite, Stor
 from microos.errors import MicroosError
 
 OPERATORS = {
-    **{name: getattr(operator, name) for name in ("eq", "lt", "gt")},
+    **{name: getattr(operator, name) for name in ("eq", "ne", "lt", "gt")},
     "lte": operator.le,
     "gte": operator.ge,
     "in": lambda value, values: value in values,

@@ -76,7 +76,11 @@ class Server:
         self.process.wait(TIMEOUT)
 
     def kill(self) -> None:
-        """Crash the server with SIGKILL."""
+        """Crash the server and its child processes with SIGKILL."""
+        pid = self.process.pid
+        self.process.send_signal(signal.SIGSTOP)  # Keep it from forking.
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            os.kill(int(child), signal.SIGKILL)
         self.process.kill()
         self.process.wait(TIMEOUT)
 
@@ -130,7 +134,7 @@ def mariadb(folder: Path, port: int) -> Server:
         f"--user={getpass.getuser()}",
     ]
     command += [f"--lc-messages-dir={share}", f"--character-sets-dir={share}/charsets"]
-    command += ["--innodb-flush-log-at-trx-commit=0"]
+    command += ["--innodb-flush-log-at-trx-commit=2"]  # Survives a crash, without fsync.
     (folder / "data").mkdir()
     scripts = ("system_tables", "performance_tables", "system_tables_data")
     statements = [

@@ -1,0 +1,78 @@
+"""Copies the records of one database to another, for moving to a different engine."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from typing import Any
+
+from microos._base import limits
+from microos.db._backend import DatabaseBackend, RowQuery, RowWrite, open_backend, url_text
+from microos.db._fields import IndexedFields
+from microos.errors import ConflictError, RejectedError
+
+
+def copy_database(source: Any, target: Any) -> dict[str, int]:
+    """Copy all tables of a database into an empty one, and return the number of records in each.
+
+    Records keep their versions, timestamps and TTLs, and unpublished events are copied too. The
+    copy also takes over the database's ID, so the cluster accepts it under the same name.
+
+    This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
+    Stop every node that serves the source first, because later writes wouldn't be copied. If the
+    copy fails, drop the target's tables and start over.
+
+    Args:
+        source: The URL of the database to read, as for `Databases.serve` but without placeholders.
+        target: The URL of a database that microos has never used.
+
+    Raises:
+        RejectedError: If the source has no tables, or a record doesn't match its table's schema.
+        ConflictError: If microos has already used the target.
+        ValueError: If a URL is invalid.
+
+    Example:
+        >>> microos.db.copy_database("sqlite:///shop.db", "postgresql://db/shop")  # doctest: +SKIP
+        {'orders': 1200}
+    """
+    with (
+        closing(open_backend(url_text(source), 1)) as old,
+        closing(open_backend(url_text(target), 1)) as new,
+    ):
+        tables = old.tables()
+        if not tables:
+            raise RejectedError("the source database has no microos tables; check its URL")
+        if used := new.tables():
+            raise ConflictError(
+                f"the target database already has tables ({', '.join(used)}); use an empty one",
+                reason="exists",
+            )
+        counts = {}
+        for name, kinds in tables.items():
+            new.prepare(name, kinds)
+            counts[name] = _copy_rows(old, new, name, IndexedFields(name, kinds))
+        # Assign the ID last, so that the cluster rejects an incomplete copy.
+        id = old.identify(os.urandom(16).hex())
+        if new.identify(id) != id:
+            raise ConflictError(
+                "the records were copied, but the target database already had an ID of its own; "
+                "run `microos db deregister NAME` before you serve it",
+                reason="exists",
+            )
+        return counts
+
+
+def _copy_rows(
+    old: DatabaseBackend, new: DatabaseBackend, table: str, fields: IndexedFields
+) -> int:
+    count, after = 0, None
+    while rows := old.search(table, RowQuery(0, after=after, limit=limits.DB_PAGE_MAX)):
+        writes = [RowWrite(table, row, fields.values(row.data), 0) for row in rows]
+        for batch in [writes] if new.has_transactions else [[write] for write in writes]:
+            if not new.write(batch):
+                raise ConflictError(
+                    f"another process is writing to the target's table {table!r}; stop it",
+                    reason="exists",
+                )
+        count, after = count + len(rows), (None, rows[-1].id)
+    return count

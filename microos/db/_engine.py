@@ -1,0 +1,310 @@
+"""Connections to SQLite, PostgreSQL, MySQL and MariaDB, through a SQLAlchemy engine.
+
+The driver in a URL is ignored, so that an application can pass the URL of its own engine: we always
+connect with `sqlite3`, psycopg or PyMySQL. Connections are in autocommit mode, which saves a read
+two round trips, and every write runs in an explicit transaction, so only a commit can be in doubt.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from inspect import signature
+from typing import Any
+
+from microos._base.extras import missing_extra
+from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+
+try:
+    import sqlalchemy as sa
+except ImportError as error:
+    raise ImportError(missing_extra("a SQL database", "sql")) from error
+
+__all__ = ["SQLConnections", "sa"]
+
+CONNECT_TIMEOUT = 5
+"""Seconds to wait for a connection to a server."""
+
+BUSY_TIMEOUT = 5.0
+"""Seconds to wait while another process holds SQLite's write lock."""
+
+STATEMENT_TIMEOUT = 30
+"""Seconds after which the server aborts a statement. Schema changes are exempt."""
+
+IDLE_TIMEOUT = 5
+"""Seconds after which the server aborts an idle transaction.
+
+Without this timeout, a suspended or partitioned node would keep its database locks and block other
+writers.
+"""
+
+SILENCE_TIMEOUT = 40
+"""Seconds without a response after which a connection is closed."""
+
+CONNECTION_MAX_AGE = 200
+"""Seconds after which a connection is recycled, since firewalls silently drop idle connections."""
+
+DRIVERS = {"sqlite": "pysqlite", "postgresql": "psycopg", "mysql": "pymysql"}
+ALIASES = {"postgres": "postgresql", "mariadb": "mysql"}
+
+# MySQL ignores `/*M! … */` comments, and MariaDB ignores the `/*!800xx … */` comments used here.
+MYSQL_SESSION = (
+    # The default isolation level takes gap locks, which make concurrent writes fail.
+    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    f"SET SESSION innodb_lock_wait_timeout = {STATEMENT_TIMEOUT}"
+    f"/*M! , max_statement_time = {STATEMENT_TIMEOUT}"
+    f", idle_transaction_timeout = {IDLE_TIMEOUT} */"
+    # MySQL has no idle transaction timeout, so limit the connection's idle time instead. The pool
+    # replaces connections that the server has closed.
+    f"/*!80000 , max_execution_time = {STATEMENT_TIMEOUT * 1000}"
+    f", wait_timeout = {SILENCE_TIMEOUT} */",
+)
+
+# libpq doesn't report the SQLSTATE of a failed login. PyMySQL's messages start with the error code.
+DENIAL = (
+    r"authentication failed|no password supplied|pg_hba\.conf|FATAL: .*(does not exist|permi)"
+    r"|^\((1044|1045|1049|1130|1142|1698),"
+)
+
+
+class _UncertainCommitError(Exception):
+    """A transaction may or may not have been committed."""
+
+
+class _DeniedError(Exception):
+    """The server rejected the user, the password or the database name."""
+
+
+class SQLConnections:
+    """A connection pool, which raises the driver's exceptions rather than SQLAlchemy's wrappers.
+
+    Args:
+        size: The maximum number of connections.
+        enables_wal: Whether to switch a SQLite file to WAL mode, which is permanent.
+
+    Raises:
+        ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
+        ImportError: If the driver isn't installed.
+    """
+
+    def __init__(self, url: str | sa.URL, size: int, *, enables_wal: bool = True) -> None:
+        self.url = _parse_url(url)
+        self.kind = self.url.get_backend_name()
+        self.is_in_memory = self.kind == "sqlite" and self.url.database in (None, ":memory:")
+        self._enables_wal = enables_wal
+        # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
+        # writers.
+        self._writing: AbstractContextManager[object] = (
+            threading.Lock() if self.kind == "sqlite" else nullcontext()
+        )
+        url, self._options = _connect_arguments(self.url)
+        try:
+            self.engine = sa.create_engine(
+                url,
+                connect_args=self._options,
+                isolation_level="AUTOCOMMIT",
+                poolclass=sa.QueuePool,
+                # An in-memory database is private to its connection.
+                pool_size=1 if self.is_in_memory else size,
+                max_overflow=0,
+                pool_timeout=None,
+                pool_use_lifo=True,
+                pool_reset_on_return=None,
+                pool_recycle=-1 if self.kind == "sqlite" else CONNECTION_MAX_AGE,
+            )
+        except ImportError as error:
+            raise ImportError(missing_extra(f"a {self.kind}:// URL", self.kind)) from error
+        except sa.exc.ArgumentError:
+            raise _invalid_url(self.kind, "bad format") from None
+        self.driver: Any = self.engine.dialect.loaded_dbapi
+        if self.kind == "mysql":
+            try:
+                signature(self.driver.Connection).bind(**self._options)
+            except TypeError as error:
+                raise ValueError(
+                    f"the database URL contains an option that PyMySQL does not support: {error}"
+                ) from None
+        sa.event.listen(self.engine, "connect", self._configure)
+        if self.kind != "sqlite":
+            sa.event.listen(self.engine, "checkout", self._require_open)
+
+    def _configure(self, connection: Any, _: object) -> None:
+        with closing(connection.cursor()) as cursor:
+            if self.kind == "sqlite":
+                if self._enables_wal:  # In WAL mode, writers never block readers.
+                    cursor.execute("PRAGMA journal_mode = WAL")
+                cursor.execute("PRAGMA fullfsync = ON")  # Commits need it to be durable on macOS.
+            elif self.kind == "mysql":
+                for statement in MYSQL_SESSION:
+                    cursor.execute(statement)
+            else:
+                cursor.execute(
+                    f"SELECT set_config('statement_timeout', '{STATEMENT_TIMEOUT}s', false), "
+                    f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
+                    "pg_backend_pid()"
+                )
+                # A matching process ID rules out a pooler such as PgBouncer, whose server
+                # connections don't share prepared statements.
+                if cursor.fetchone()[-1] == connection.info.backend_pid:
+                    connection.prepare_threshold = sys.maxsize  # Prepare only on request.
+
+    def _require_open(self, connection: Any, *_: object) -> None:
+        """Make the pool replace a connection that the server has closed.
+
+        Its socket is then readable. `pool_pre_ping` would cost as much as reading a record.
+        """
+        is_mysql = self.kind == "mysql"
+        if connection.open if is_mysql else not connection.closed:
+            poll = select.poll()
+            poll.register(connection._sock if is_mysql else connection, select.POLLIN)
+            if not poll.poll(0):
+                return
+        raise sa.exc.DisconnectionError
+
+    @contextmanager
+    def connect(self, *, is_raw: bool = False) -> Iterator[Any]:
+        """Check out a SQLAlchemy `Connection`, or the driver's connection if `is_raw`."""
+        pool = self.engine.pool
+        try:
+            with closing(pool.connect() if is_raw else self.engine.connect()) as connection:
+                yield connection
+        except sa.exc.DBAPIError as error:
+            raise error.orig or error from None  # The wrapper's message quotes the parameters.
+        finally:
+            if pool is not self.engine.pool:  # `close` has retired this pool.
+                pool.dispose()
+
+    @contextmanager
+    def transaction(self) -> Iterator[sa.Connection]:
+        """Check out a connection, and run the block in a transaction."""
+        with self._writing, self.connect() as connection:
+            # SQLite can't upgrade a deferred transaction to a write transaction if another
+            # connection has written since it began reading.
+            connection.exec_driver_sql("BEGIN IMMEDIATE" if self.kind == "sqlite" else "BEGIN")
+            yield connection
+            try:
+                connection.commit()
+            except sa.exc.DBAPIError as error:
+                connection.invalidate()  # The transaction may still be open.
+                if self.kind == "sqlite":
+                    raise
+                raise _UncertainCommitError(str(error.orig)) from error.orig
+
+    @contextmanager
+    def diagnosing(self) -> Iterator[None]:
+        """Tell a misconfiguration from an outage, for startup and health checks.
+
+        To a request, a rejected login is just an outage, so that it fails over to another node.
+        """
+        try:
+            yield
+        except self.driver.OperationalError as error:
+            if self.kind == "sqlite" and self.classify_error(error) is UnavailableError:
+                raise type(error)(f"cannot open {self.url.database!r}: {error}") from error
+            if re.search(DENIAL, str(error)):
+                problem = str(error).partition("\n")[0]
+                raise _DeniedError(
+                    f"{problem}; check the user, the password and the database name in the URL"
+                ) from error
+            raise
+
+    def classify_error(self, error: Exception) -> type[MicroosError] | None:
+        """See `DatabaseBackend`."""
+        driver = self.driver
+        if isinstance(error, _UncertainCommitError):
+            return UncertainError
+        # In SQLite, both invalid SQL and a full disk raise `OperationalError`.
+        if self.kind == "sqlite" and getattr(error, "sqlite_errorcode", 0) == driver.SQLITE_ERROR:
+            return RejectedError
+        temporary = (driver.OperationalError, driver.InterfaceError, driver.InternalError)
+        # A missing TLS certificate raises `OSError`, and the pool gives up on a server that keeps
+        # closing new connections with `InvalidRequestError`.
+        if isinstance(error, (*temporary, OSError, sa.exc.InvalidRequestError)):
+            return UnavailableError
+        rejected = (driver.Error, _DeniedError, sa.exc.StatementError)
+        return RejectedError if isinstance(error, rejected) else None
+
+    def close(self) -> None:
+        """Close the idle connections now, and the others when they are returned."""
+        self.engine.dispose()
+
+
+def _parse_url(given: str | sa.URL) -> sa.URL:
+    """Validate a URL, and replace its driver with ours."""
+    scheme = given.drivername if isinstance(given, sa.URL) else given.partition("://")[0]
+    kind = scheme.partition("+")[0]
+    kind = ALIASES.get(kind, kind)
+    if kind not in DRIVERS:
+        raise ValueError(
+            "unsupported database URL; expected sqlite://, postgresql://, mysql:// or mariadb://"
+        )
+    try:
+        url = sa.make_url(given).set(drivername=f"{kind}+{DRIVERS[kind]}")
+    except (ValueError, sa.exc.ArgumentError):  # The message may contain part of the password.
+        raise _invalid_url(kind, "bad format") from None
+    if kind == "sqlite":
+        if url.host or url.username or url.database == "":
+            raise _invalid_url(kind, "bad format")
+        is_file = url.database not in (None, ":memory:") and "uri" not in url.query
+        return url.set(database=os.path.abspath(url.database or "")) if is_file else url
+    if not url.database:
+        raise _invalid_url(kind, "missing database name")
+    if "@" in f"{url.host}{url.database}":  # The rest of a password that wasn't escaped.
+        raise _invalid_url(kind, "bad format")
+    return url
+
+
+def _invalid_url(kind: str, problem: str) -> ValueError:
+    if kind == "sqlite":
+        return ValueError(
+            "invalid SQLite URL: expected sqlite:///FILE (three slashes), or sqlite:// for an "
+            "in-memory database"
+        )
+    return ValueError(
+        f"invalid database URL ({problem}): expected {kind}://USER:PASSWORD@HOST:PORT/DATABASE; "
+        "percent-encode any special characters in the password"
+    )
+
+
+def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
+    """Return the URL and the `connect_args` of an engine. The URL's own options take precedence."""
+    kind = url.get_backend_name()
+    query: dict[str, Any] = dict(url.query)
+    if kind == "sqlite":
+        query = {"timeout": str(BUSY_TIMEOUT), **query}
+        return url.set(query=query), {"check_same_thread": False}
+    if kind == "postgresql":
+        # Translate the options of asyncpg's URLs.
+        query.pop("prepared_statement_cache_size", None)
+        if "ssl" in query:
+            query["sslmode"] = query.pop("ssl")
+        defaults = {
+            "connect_timeout": str(CONNECT_TIMEOUT),
+            "tcp_user_timeout": str(SILENCE_TIMEOUT * 1000),
+            # Only TCP keepalives can detect a dead server during a query, and by default Linux
+            # waits two hours before sending one.
+            "keepalives_idle": "10",
+            "keepalives_interval": "10",
+        }
+        return url.set(query=defaults | query), {"prepare_threshold": None}
+    # Bypass SQLAlchemy's translation of the options, which knows only some of PyMySQL's.
+    return url.set(query={}), {
+        "connect_timeout": CONNECT_TIMEOUT,
+        "read_timeout": SILENCE_TIMEOUT,
+        "write_timeout": SILENCE_TIMEOUT,
+        # By default, PyMySQL accepts any certificate.
+        "ssl_verify_cert": "ssl_ca" in query,
+        "ssl_verify_identity": "ssl_ca" in query,
+        **{name: _mysql_option(str(value)) for name, value in query.items()},
+    }
+
+
+def _mysql_option(text: str) -> str | int:
+    if text.isdecimal():
+        return int(text)
+    return {"true": True, "false": False}.get(text.lower(), text)

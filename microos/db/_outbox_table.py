@@ -1,0 +1,188 @@
+"""The outbox table in an application's own schema, and the relay's access to it.
+
+Rows are ordered by an auto-incrementing column, so no clock is involved. The application inserts
+them (`db/_session_outbox.py`), and the relay (`db/_outbox.py`) uses connections of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from importlib import import_module
+from typing import Any, TypeVar
+
+from microos._base import limits
+from microos._base.callbacks import in_context
+from microos._base.hashing import xxh3
+from microos._cluster.engines import STARTUP_PATIENCE, STARTUP_RETRY_DELAY
+from microos._cluster.kernel import Kernel
+from microos._portal.activity import activity_context
+from microos.db._engine import SQLConnections, sa
+from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
+from microos.db._workers import DatabaseThreadPool
+from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.event._events import Events
+from microos.sync._leader_task import LeaderTask
+
+T = TypeVar("T")
+
+LOCAL_HOSTS = (None, "localhost", "127.0.0.1", "::1")
+
+
+def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> sa.Table:
+    """Add the outbox table to your SQLAlchemy metadata, and return it for `Databases.outbox`.
+
+    microos never creates this table. Alembic's autogenerate and `metadata.create_all` pick it up
+    like any of your own.
+
+    Args:
+        metadata: Your application's metadata, such as `Base.metadata` or `SQLModel.metadata`.
+        name: The name of the table, `microos_event_outbox` by default.
+
+    Example:
+        >>> import sqlalchemy
+        >>> table = microos.db.outbox_table(sqlalchemy.MetaData())
+        >>> table.columns.keys()
+        ['position', 'id', 'topic', 'record']
+    """
+    large = import_module("sqlalchemy.dialects.mysql").MEDIUMBLOB()  # A BLOB holds only 64 KiB.
+    return sa.Table(
+        name,
+        metadata,
+        # SQLite only auto-increments a column whose type is exactly INTEGER.
+        sa.Column("position", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
+        sa.Column("id", sa.String(32), nullable=False),
+        sa.Column("topic", sa.BigInteger, nullable=False, comment="A hash of the topic's name."),
+        sa.Column(
+            "record", sa.LargeBinary().with_variant(large, "mysql", "mariadb"), nullable=False
+        ),
+    )
+
+
+class ApplicationOutbox:
+    """The `OutboxStore` for a table in the application's database."""
+
+    def __init__(self, kernel: Kernel, engine: Any, table: sa.Table) -> None:
+        url = getattr(engine, "url", engine)
+        if not isinstance(url, str | sa.URL):
+            raise TypeError(f"engine must be a SQLAlchemy engine or URL, got {type(url).__name__}")
+        if not isinstance(table, sa.Table):
+            raise TypeError(f"table must come from outbox_table, got {type(table).__name__}")
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._table = table
+        # One connection for the relay, and one for the engine monitor.
+        self._connections = SQLConnections(url, 2, enables_wal=False)
+        if self._connections.is_in_memory:
+            raise ValueError(
+                "the outbox can't use an in-memory SQLite database, because its relay needs a "
+                "connection of its own; use a file, as in sqlite:///shop.db"
+            )
+        self._workers = DatabaseThreadPool(1)
+        self.url = self._connections.url.render_as_string()
+        self.name = f"outbox-{xxh3(self._location().encode()):016x}"
+        """Identifies the table in the cluster, so that a service elects one relay for each."""
+
+    def _location(self) -> str:
+        # If two URLs lead to one table, two relays merely publish duplicates. Two tables must never
+        # share an election, because only one of them would be relayed.
+        url = self._connections.url
+        machine = self._kernel.runtime.host_name if url.host in LOCAL_HOSTS else ""
+        parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
+        return repr((*parts, sorted(url.query.items())))
+
+    def leader_task(self, events: Events) -> LeaderTask:
+        """Return the relay. A node that can't use the table leaves the election to the others."""
+
+        def run() -> Awaitable[None]:
+            # Don't inherit the identity or the trace of whoever opened the outbox.
+            return in_context(activity_context(), relay(self, events, self._clock))
+
+        service = self._kernel.local.service
+        return LeaderTask(service, self.name, run, wait_until_able=self._wait_until_usable)
+
+    async def _wait_until_usable(self) -> None:
+        while True:
+            try:
+                return await self._run(self._verify)
+            except MicroosError:  # The engine monitor reports the problem.
+                await self._clock.sleep_until(self._clock.now() + 5 * POLL_INTERVAL)
+
+    async def verify(self) -> None:
+        """Raise unless the table exists, and its rows can be read and deleted."""
+        deadline = self._clock.now() + STARTUP_PATIENCE
+        while True:
+            try:
+                return await self._run(self._verify)
+            except UnavailableError:
+                if self._clock.now() >= deadline:
+                    raise
+            await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
+
+    def _verify(self) -> None:
+        self._select((), 0)
+        self._delete([OutboxRow("", "", b"")])
+
+    def probe(self) -> None:
+        """See `EngineMonitor.add`."""
+        self._call(partial(self._select, (), 0))
+
+    async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
+        """See `OutboxStore`."""
+        return await self._run(partial(self._select, skipped, limits.DB_PAGE_MAX))
+
+    async def remove(self, rows: Sequence[OutboxRow]) -> None:
+        """See `OutboxStore`."""
+        await self._run(partial(self._delete, rows))
+
+    async def close(self) -> None:
+        """Close the connections, once the query in progress has finished."""
+        await self._workers.run(self._connections.close)
+
+    def _select(self, skipped: Collection[str], limit: int) -> list[OutboxRow]:
+        columns = self._table.c
+        query = sa.select(columns.id, columns.topic, columns.record, columns.position)
+        if skipped:
+            query = query.where(columns.topic.not_in([int(topic) for topic in skipped]))
+        with self._connections.connect() as connection:
+            rows = connection.execute(query.order_by(columns.position).limit(limit)).all()
+        return [OutboxRow(id, str(topic), record, position) for id, topic, record, position in rows]
+
+    def _delete(self, rows: Sequence[OutboxRow]) -> None:
+        # SQLite reuses the positions of deleted rows, so a deposed relay must also match the IDs.
+        positions, ids = [row.position for row in rows], [row.id for row in rows]
+        with self._connections.transaction() as connection:
+            name = connection.dialect.identifier_preparer.format_table(self._table)
+            # MySQL prefers to scan a small table, and would then wait for uncommitted rows.
+            hint = (
+                f"USING {name} FORCE INDEX (PRIMARY)" if self._connections.kind == "mysql" else ""
+            )
+            statement = sa.text(
+                f"DELETE FROM {name} {hint} WHERE position IN :positions AND id IN :ids"
+            )
+            connection.execute(
+                statement.bindparams(
+                    sa.bindparam("positions", positions, sa.BigInteger, expanding=True),
+                    sa.bindparam("ids", ids, expanding=True),
+                )
+            )
+
+    async def _run(self, function: Callable[[], T]) -> T:
+        return await self._workers.run(partial(self._call, function))
+
+    def _call(self, function: Callable[[], T]) -> T:
+        try:
+            with self._connections.diagnosing():
+                return function()
+        except Exception as error:
+            kind = self._connections.classify_error(error)
+            if kind is None:
+                raise
+            problem = str(error).strip().partition("\n")[0]
+            text = f"cannot use the outbox table {self._table.fullname!r}: {problem}"
+            if kind is not RejectedError:
+                remedy = "check that the database is running and that the URL is correct"
+                raise UnavailableError(f"{text}; {remedy}", reason="connection_lost") from error
+            if isinstance(error, self._connections.driver.Error):
+                text += "; create the table with a migration, and allow SELECT and DELETE on it"
+            raise RejectedError(text) from error

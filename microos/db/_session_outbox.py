@@ -1,0 +1,147 @@
+"""The outbox in an application's own SQLAlchemy transactions.
+
+    outbox.publish(session, …) ─▶ flush ─▶ INSERT into the table of `db/_outbox_table.py`
+
+Flushing first means that a transaction already holds the locks on the rows that it changed when its
+event gets a position, so transactions that change the same row get positions in commit order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from inspect import iscoroutinefunction
+from typing import Any, Protocol, overload
+
+from microos._base.codec import encode
+from microos._base.hashing import xxh3
+from microos._portal.proxy import handle_of
+from microos.event._events import Events, Topic
+
+
+class _AsyncSession(Protocol):
+    async def commit(self) -> None: ...
+
+
+class _SyncSession(Protocol):
+    def commit(self) -> None: ...
+
+
+class Outbox:
+    """Publishes events as part of your own SQLAlchemy transactions.
+
+    Don't instantiate this class; get an outbox from `Databases.outbox`. It is thread-safe, and the
+    same in every front end.
+
+    Example:
+        >>> import sqlalchemy, tempfile
+        >>> folder = tempfile.TemporaryDirectory()
+        >>> engine = sqlalchemy.create_engine(f"sqlite:///{folder.name}/shop.db")
+        >>> table = microos.db.outbox_table(sqlalchemy.MetaData())
+        >>> table.create(engine)
+        >>> outbox = await node.db.outbox(engine, table)
+        >>> async with node.event.topic("order.placed", int).subscribe() as events:
+        ...     with engine.begin() as connection:
+        ...         id = outbox.publish(connection, "order.placed", 995, key="o-1")
+        ...     print((await anext(events)).value)
+        995
+        >>> engine.dispose()
+        >>> folder.cleanup()
+    """
+
+    def __init__(self, events: Events, table: Any, entropy: Callable[[int], bytes]) -> None:
+        self._events = events
+        self._statement = table.insert()
+        self._entropy = entropy
+
+    @overload
+    def publish(
+        self,
+        session: _AsyncSession,
+        topic: Any,
+        value: Any,
+        *,
+        key: str = "",
+        metadata: Mapping[str, str] | None = None,
+        content_type: str = "",
+    ) -> Awaitable[str]: ...
+    @overload
+    def publish(
+        self,
+        session: _SyncSession,
+        topic: Any,
+        value: Any,
+        *,
+        key: str = "",
+        metadata: Mapping[str, str] | None = None,
+        content_type: str = "",
+    ) -> str: ...
+    def publish(
+        self,
+        session: Any,
+        topic: Any,
+        value: Any,
+        *,
+        key: str = "",
+        metadata: Mapping[str, str] | None = None,
+        content_type: str = "",
+    ) -> str | Awaitable[str]:
+        """Add an event to a transaction, so that it is published if and only if you commit.
+
+        Like `session.execute`, this method must be awaited if the session is asynchronous, and it
+        raises SQLAlchemy's exceptions if the database fails. It flushes the session first. It
+        doesn't contact the cluster, so it also works while the event log is unavailable.
+
+        Args:
+            session: A `Session`, `AsyncSession`, `Connection` or `AsyncConnection`, including
+                SQLModel's, on the database that you passed to `Databases.outbox`.
+            topic: A topic name, or the result of `node.event.topic`, whose type validates `value`.
+            value: The payload, at most 1 MiB when encoded.
+            key: The partition key, as for `Topic.publish`. By default the event has none.
+            metadata: Up to 28 headers, as a mapping from strings to strings.
+            content_type: The media type of `value`, if you have already encoded it.
+
+        Returns:
+            The ID of the event, which stays the same if the event is delivered more than once.
+
+        Raises:
+            UnauthorizedError: If the caller isn't allowed to publish to the topic.
+            LimitError: If the event is too large.
+            TypeError: If `value` is not of the topic's type, or `session` is not a session.
+            ValueError: If the topic is invalid, or the connection is in autocommit mode.
+        """
+        if not (hasattr(session, "commit") and hasattr(session, "execute")):
+            raise TypeError(
+                f"session must be a SQLAlchemy session or connection, got {type(session).__name__}"
+            )
+        found = handle_of(topic)
+        found = found if isinstance(found, Topic) else self._events.topic(topic)
+        id = self._entropy(16).hex()
+        record = found._outbox_record(value, key, id, metadata or {}, content_type)
+        row = {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+        if iscoroutinefunction(session.commit):
+            return self._insert_async(session, row)
+        if hasattr(session, "flush"):
+            session.flush()
+            session = session.connection(bind_arguments={"clause": self._statement})
+        return self._insert(session, row)
+
+    async def _insert_async(self, session: Any, row: dict[str, Any]) -> str:
+        if hasattr(session, "flush"):
+            await session.flush()
+            session = await session.connection(bind_arguments={"clause": self._statement})
+        id: str = await session.run_sync(self._insert, row)
+        return id
+
+    def _insert(self, connection: Any, row: dict[str, Any]) -> str:
+        if connection._is_autocommit_isolation():
+            raise ValueError(
+                "the outbox needs a transaction, but the connection's isolation level is "
+                "AUTOCOMMIT; use another isolation level, or publish to the topic directly"
+            )
+        connection.execute(self._statement, row)
+        return str(row["id"])
+
+
+def _topic_hash(topic: str) -> int:
+    """Return a topic's value in the table, which doesn't depend on the column's collation."""
+    return xxh3(topic.encode()) >> 1
