@@ -51,6 +51,7 @@ EXEMPT = {
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),
     "db/_cassandra.py": ("*", "real servers"),
+    "db/_elasticsearch.py": ("*", "real servers"),
     "db/_sql.py": ("*", "real servers and files"),
     "db/_copy.py": ("*", "runs without a node"),
     "db/_engine.py": ("*", "real servers and files"),

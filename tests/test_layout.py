@@ -79,7 +79,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
 @pytest.mark.parametrize(
     ("name", "importers"),
     [
-        ("ssl", {"microos._net.tls", "microos.db._cassandra"}),  # The driver needs a context.
+        # The database clients need a context.
+        ("ssl", {"microos._net.tls", "microos.db._cassandra", "microos.db._elasticsearch"}),
         ("cryptography.x509", {"microos._net.certificates"}),
     ],
 )

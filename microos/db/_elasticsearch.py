@@ -9,12 +9,15 @@ from typing import Any
 
 from microos._base.extras import missing_extra
 from microos.db._address import ServerAddress
-from microos.db._search_engine import REQUEST_TIMEOUT, SearchEngineBackend
-from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.db._search_engine import (
+    REQUEST_TIMEOUT,
+    SearchEngineBackend,
+    classify_connection_error,
+)
+from microos.errors import MicroosError, RejectedError
 
 try:
     import elasticsearch
-    from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 except ImportError as error:
     raise ImportError(missing_extra("the Elasticsearch backend", "elasticsearch")) from error
 
@@ -58,7 +61,6 @@ class ElasticsearchBackend(SearchEngineBackend):
             if isinstance(cause, Exception):
                 # Without retries, version 8 clears this and says no more than "Connection error".
                 error.errors = (cause,)
-            was_connected = not isinstance(cause, ConnectTimeoutError | NewConnectionError)
-            return UncertainError if was_connected else UnavailableError
+            return classify_connection_error(cause)
         rejections = elasticsearch.SerializationError | elasticsearch.UnsupportedProductError
         return RejectedError if isinstance(error, rejections) else None

@@ -6,12 +6,15 @@ from typing import Any
 
 from microos._base.extras import missing_extra
 from microos.db._address import ServerAddress
-from microos.db._search_engine import REQUEST_TIMEOUT, SearchEngineBackend
-from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.db._search_engine import (
+    REQUEST_TIMEOUT,
+    SearchEngineBackend,
+    classify_connection_error,
+)
+from microos.errors import MicroosError, RejectedError
 
 try:
     from opensearchpy import OpenSearch, Urllib3HttpConnection, exceptions
-    from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 except ImportError as error:
     raise ImportError(missing_extra("the OpenSearch backend", "opensearch")) from error
 
@@ -42,6 +45,5 @@ class OpenSearchBackend(SearchEngineBackend):
 
     def _classify_client_error(self, error: Exception) -> type[MicroosError] | None:
         if isinstance(error, exceptions.ConnectionError):
-            was_connected = not isinstance(error.info, ConnectTimeoutError | NewConnectionError)
-            return UncertainError if was_connected else UnavailableError
+            return classify_connection_error(error.info)
         return RejectedError if isinstance(error, exceptions.OpenSearchException) else None

@@ -250,6 +250,15 @@ class SearchEngineBackend:
         self._client = self._new_client(self._address, self._threads)
 
 
+def classify_connection_error(cause: object) -> type[MicroosError]:
+    """Classify the urllib3 exception that a client has wrapped."""
+    # Imported here so that, without the extra, the error is about the client.
+    from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
+
+    was_connected = not isinstance(cause, ConnectTimeoutError | NewConnectionError)
+    return UncertainError if was_connected else UnavailableError
+
+
 def _status_of(error: Exception) -> int | None:
     """Return the HTTP status of a client's error, or None if there was no response."""
     status = getattr(error, "status_code", None)
