@@ -117,10 +117,10 @@ _Url = Annotated[str, URL, Meta(pattern="^(https?://.+)?$")]
 _Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
-_Backend = Annotated[str, SECRET, Meta(pattern="^(rediss?://.+)?$")]
 _KV_BACKEND = r"((rediss?|valkeys?|memcached)://.+|cluster|member)"
 _KvBackend = Annotated[str, SECRET, Meta(pattern=f"^{_KV_BACKEND}?$")]
 _KvBackends = Annotated[tuple[Annotated[str, Meta(pattern=f"^[^=]+={_KV_BACKEND}$")], ...], SECRET]
+_Backend = Annotated[str, SECRET, Meta(pattern="^((redis|valkey|kafka)s?://.+)?$")]
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
 _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
 
@@ -374,9 +374,11 @@ class EventSettings(Section, frozen=True, kw_only=True):
     """Whether this node publishes platform events, such as `microos.member.died`."""
 
     backend: _Backend = ""
-    """The URL of a Redis server to store events in, such as `redis://HOST:PORT/0`. This setting
-    requires the `redis` extra and must be the same on all nodes, including clients. If empty,
-    events are stored in the Raft log. The URL is never printed, because it may contain a password.
+    """Where to store events: in Redis or Valkey, as in `redis://HOST:PORT/0` or `valkey://...`, or
+    in Kafka, as in `kafka://HOST:PORT,HOST:PORT`. Append `s` to the scheme for TLS. This setting
+    requires the `redis` or `kafka` extra and must be the same on all nodes, including clients. If
+    empty, events are stored in the Raft log. The URL is never printed, because it may contain a
+    password.
     """
 
 
@@ -1327,6 +1329,16 @@ def _validate_backend(url: str) -> Iterator[str]:
 
     from microos._base.extras import missing_extra
 
+    if url.startswith("kafka"):
+        from microos._base.kafka_url import parse_url
+
+        try:
+            parse_url(url)
+        except ValueError as error:
+            yield f"event.backend: {error}"
+        if find_spec("confluent_kafka") is None:
+            yield missing_extra("event.backend: Kafka", "kafka")
+        return
     try:
         _ = urlsplit(url).port
     except ValueError:  # The exception's message may contain part of the password.

@@ -19,6 +19,7 @@ from microos._base.platform import raise_descriptor_limit
 from microos.log import _output as output
 from tests.servers.caches import CACHES, cache_url
 from tests.servers.databases import DATABASES, running
+from tests.servers.kafka import KafkaServer, running_kafka
 from tests.servers.programs import extend_path
 
 extend_path()
@@ -101,12 +102,24 @@ def _shared_cache(name: str) -> Any:
 redis_url, valkey_url, redis_cluster_url, memcached_url = map(_shared_cache, CACHES)
 
 
+@pytest.fixture(scope="session")
+def kafka_server() -> Iterator[KafkaServer]:
+    with running_kafka() as server:
+        yield server
+
+
+@pytest.fixture
+def kafka(kafka_server: KafkaServer) -> str:
+    """A value for `event.backend` whose topics and consumer groups no other test uses."""
+    return kafka_server.new_url()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark tests that need a database server, and keep tests that share processes on one worker."""
     for item in items:
-        for name in DATABASES.keys() & set(getattr(item, "fixturenames", ())):
+        for name in {*DATABASES, "kafka_server"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.srv)
-            if name in ("cassandra", "opensearch", "elasticsearch"):
+            if name in ("cassandra", "opensearch", "elasticsearch", "kafka_server"):
                 item.add_marker(pytest.mark.java)
             item.add_marker(pytest.mark.xdist_group(name))  # Only one worker starts the server.
         if any(f"{name}_url" in getattr(item, "fixturenames", ()) for name in CACHES):

@@ -44,6 +44,7 @@ EXEMPT = {
     "_cluster/data_path/threads.py": ("*", "real threads and sockets"),
     "aio.py": ("*", "asyncio applications"),
     "blocking.py": ("*", "threaded applications"),
+    "event/_kafka/": ("*", "clients of real servers"),
     "event/_redis.py": ("*", "clients of real servers"),
     "kv/_engine.py": ("*", "clients of real servers"),
     "kv/_memory_bucket.py": ("*", "clients of real servers"),

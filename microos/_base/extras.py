@@ -19,6 +19,7 @@ REQUIREMENTS = {
     "flask": ["flask>=3"],
     "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
     "httpx": ["httpx>=0.27"],
+    "kafka": ["confluent-kafka>=2.6"],
     "memcached": ["pymemcache>=4"],
     "mysql": ["pymysql>=1.2", "sqlalchemy>=2.0"],
     "opensearch": ["opensearch-py>=2.8"],

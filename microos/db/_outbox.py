@@ -31,8 +31,9 @@ from microos._base.hashing import u64
 from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._messages import TableDefinition
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError
-from microos.event._events import TIMEOUT, Events
+from microos.event._events import Events
 from microos.event._record import EventRecord, decode_record
+from microos.event._writer import TIMEOUT
 
 SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
 

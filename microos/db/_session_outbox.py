@@ -15,7 +15,8 @@ from typing import Any, Protocol, overload
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
 from microos._portal.proxy import handle_of
-from microos.event._events import Events, Topic
+from microos.event._events import Events
+from microos.event._topic_handle import Topic
 
 
 class _AsyncSession(Protocol):

@@ -172,6 +172,8 @@ class ConsumerCore:
             crash would be attributed to both events.
     """
 
+    _partition_count = PARTITIONS
+
     def __init__(
         self,
         *,
@@ -322,7 +324,7 @@ class ConsumerCore:
 
     def offer(self, stored: StoredEvent) -> None:
         """Accept the next event of the current read."""
-        partition = self._partitions.get(stored.key % PARTITIONS)
+        partition = self._partitions.get(stored.key % self._partition_count)
         if partition is None or not partition.is_read:
             return
         is_lagging = stored.key in partition.lagging
@@ -340,20 +342,13 @@ class ConsumerCore:
             partition.lagging.setdefault(stored.key, stored.position - 1)
             partition.rereading.discard(stored.key)
             return
-        partition.position = max(partition.position, stored.position)
         if is_lagging:
             partition.lagging[stored.key] = max(partition.lagging[stored.key], stored.position)
-        event = self._new_pending(partition, stored)
-        partition.pending[stored.position] = event
-        partition.has_progress = True
-        self._bytes += len(stored.record)
-        queue = self._queues.setdefault(self._queue_of(stored), deque())
-        queue.append(event)
-        if len(queue) == 1:
-            self._enqueue(event)
+        self._accept(partition, stored)
 
-    def _new_pending(self, partition: _PartitionCursor, stored: StoredEvent) -> _PendingEvent:
-        """Build a newly read event's state, including attempts made by previous owners."""
+    def _accept(self, partition: _PartitionCursor, stored: StoredEvent) -> None:
+        """Queue a newly read event, counting the attempts made by previous owners."""
+        partition.position = max(partition.position, stored.position)
         event = _PendingEvent(stored, is_doubtful=stored.position <= partition.doubtful)
         if event.is_doubtful:
             partition.doubted += 1
@@ -374,7 +369,13 @@ class ConsumerCore:
                 if event.crashes
                 else "the consumer left the group after failing to handle the event"
             )
-        return event
+        partition.pending[stored.position] = event
+        partition.has_progress = True
+        self._bytes += len(stored.record)
+        queue = self._queues.setdefault(self._queue_of(stored), deque())
+        queue.append(event)
+        if len(queue) == 1:
+            self._enqueue(event)
 
     def read_until(self, position: int) -> None:
         """Record that every event up to `position` has been offered."""
@@ -479,7 +480,7 @@ class ConsumerCore:
 
     def _mark_running(self, event: _PendingEvent) -> bool:
         """Mark an event as running, or return False if its partition has been revoked."""
-        partition = self._partitions.get(event.stored.key % PARTITIONS)
+        partition = self._partitions.get(event.stored.key % self._partition_count)
         if partition is None or partition.is_revoked:
             return False
         event.is_running = True
@@ -543,7 +544,7 @@ class ConsumerCore:
             partition.rereading.discard(stored.key)
 
     def _mark_finished(self, stored: StoredEvent) -> tuple[_PartitionCursor, _PendingEvent]:
-        partition = self._partitions[stored.key % PARTITIONS]
+        partition = self._partitions[stored.key % self._partition_count]
         event = partition.pending[stored.position]
         event.is_running = event.is_announced = False
         if event is self._suspect:
@@ -602,7 +603,7 @@ class ConsumerCore:
     def _announce(self, event: _PendingEvent) -> None:
         event.is_announced = True
         self._announced.append(event)
-        partition = self._partitions[event.stored.key % PARTITIONS]
+        partition = self._partitions[event.stored.key % self._partition_count]
         partition.has_progress = True
 
     def _progress(

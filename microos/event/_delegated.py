@@ -24,8 +24,8 @@ from microos.errors import RejectedError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
 from microos.event._group_machine import GroupMachine
-from microos.event._record import PARTITIONS, decode_record
-from microos.event._store import READ_WAIT, EventStore
+from microos.event._record import BROKER_POSITIONS, PARTITIONS, decode_record
+from microos.event._store import READ_WAIT, EventBroker, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     check_topic,
@@ -90,6 +90,7 @@ class DelegatedOperations:
         self,
         kernel: Kernel,
         store: EventStore,
+        broker: EventBroker | None,
         machine: GroupMachine,
         publish_dead_letter: Callable[[str, DeadLetter], Awaitable[int]],
         list_groups: Callable[[], Awaitable[list[GroupInfo]]],
@@ -98,6 +99,7 @@ class DelegatedOperations:
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._store = store
+        self._broker = broker
         self._machine = machine
         self._publish_dead_letter = publish_dead_letter
         self._dead_letters = MemberQuery(
@@ -150,11 +152,15 @@ class DelegatedOperations:
 
     async def _copy_event(self, request: _DeadLetterRequest) -> int:
         """Publish a dead letter, and return its position, or 0 if there is no such event."""
-        event_filter = EventFilter((request.topic,), 1 << request.partition)
-        page = await self._store.read(request.position - 1, event_filter, until=self._clock.now())
-        if not page.events or page.events[0].position != request.position:
+        if self._broker is not None and request.position >= BROKER_POSITIONS:
+            events = (*(await self._broker.fetch([(request.topic, request.position)])).values(),)
+        else:
+            event_filter = EventFilter((request.topic,), 1 << request.partition)
+            after, now = request.position - 1, self._clock.now()
+            events = (await self._store.read(after, event_filter, until=now)).events
+        if not events or events[0].position != request.position:
             return 0
-        letter = DeadLetter(page.events[0], request.attempts, request.reason)
+        letter = DeadLetter(events[0], request.attempts, request.reason)
         return await self._publish_dead_letter(request.group, letter)
 
     async def groups(self) -> list[GroupInfo]:

@@ -2,84 +2,61 @@
 
     await node.event.topic("order.placed", Order).publish(order, key=order.id)
 
-An event is stored first (`event/_log.py`), and then delivered at most once to transient subscribers
-(`event/_transient.py`) and at least once to each consumer group (`event/_subscriber.py`).
+An event is stored first (`event/_writer.py`), and then delivered at most once to transient
+subscribers (`event/_transient.py`) and at least once to each consumer group
+(`event/_subscriber.py`). `event/_store.py` describes the backends.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property, partial
+from itertools import accumulate
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.codec import DECODE_ERRORS, encode
-from microos._base.handle import Handle, any_thread, in_caller, in_node, in_node_now
-from microos._base.iterator import ClosableIterator
+from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
-from microos._security.access import actor
-from microos._telemetry.durations import SpanDurations
-from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos._telemetry.span import EVENT_ID
-from microos._values import UNTYPED, Codec, codec_of
-from microos._values.times import Duration, Instant
-from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError, UncertainError
+from microos._values import UNTYPED
+from microos.errors import RejectedError, UnavailableError
 from microos.event._chunk import EventFilter
 from microos.event._consumer import DeadLetter
 from microos.event._delegated import DelegatedOperations, GroupInfo
-from microos.event._group_machine import ConsumerGroup, DeleteGroup, FailingAction, GroupMachine
+from microos.event._group_machine import DeleteGroup, FailingAction, GroupMachine
+from microos.event._lag import LagMeter
 from microos.event._log import EventLog
 from microos.event._machine import Retention, SetRetention
 from microos.event._publisher import EventPublisher
+from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import (
     Event,
-    EventRecord,
     FailedEvent,
-    StoredEvent,
     decode_event,
-    decode_record,
-    effective_id,
-    original_id,
-    packed_value,
 )
 from microos.event._remote import RemoteLog
-from microos.event._store import READ_WAIT, EventPage, EventStore, in_batches
+from microos.event._store import EventBroker, EventPage, EventStore
 from microos.event._subscriber import ConsumerGroups, GroupConsumer
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
-    TASK_PREFIX,
     DurableSubscription,
     check_patterns,
-    check_publishable,
     check_topic,
-    may_read,
+    is_broker_topic,
     require_read,
-    require_write,
 )
-from microos.event._transient import MessageBus, MessageFailed, MessageSubscriber
+from microos.event._topic_handle import Topic
+from microos.event._transient import MessageBus, MessageSubscriber
+from microos.event._writer import TIMEOUT, EventWriter
 
 if TYPE_CHECKING:
     from microos.event._failures import EventFailures
 
 T = TypeVar("T")
-
-TIMEOUT = 5.0
-"""The default timeout for writes, in seconds."""
-
-RETRY_DELAY = 1.0
-"""Seconds before a subscription retries a failed read."""
-
-LAG_MAX = 10_000
-"""The cap on a group's reported lag, because counting it requires scanning the event log."""
-
-TRACED_IDS_MAX = 25
-"""The number of event IDs that the span of a batch lists."""
 
 
 class Events(Handle):
@@ -114,44 +91,45 @@ class Events(Handle):
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
-        self._messages = messages
-        self._origin = origin
         # Members register the event state machine even when Redis is the backend, because existing
         # snapshots may contain its state.
         self._log = None if kernel.settings.client else EventLog(kernel)
-        self._store = _open_store(kernel, self._log)
+        self._store, self._broker = _open_backends(kernel, self._log)
+        self._writer = EventWriter(kernel, self._store, self._broker, messages, origin)
+        self._append, self._record = self._writer.append, self._writer.record
+        self._require_write = self._writer.require_write
+        self._reads = StoreReads(kernel, self._store, self._broker)
         self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):
             self._store.on_expired = self._consumer_groups.expired
-        self._durations = SpanDurations(
-            kernel.telemetry.metrics,
-            "microos_event_publish_duration_seconds",
-            "Time to store events.",
-            "topic",
-        )
         self._delegated = DelegatedOperations(
             kernel,
             self._store,
+            self._broker,
             self._consumer_groups.machine,
             self._publish_dead_letter,
             self._all_groups,
         )
         self._name = name
-        self._handled_until: dict[str, tuple[ConsumerGroup, tuple[str, ...], int]] = {}
-        """For each group and its patterns, a position up to which it has no lag."""
+        self._lag = LagMeter(self._consumer_groups.machine, self._reads, self._broker)
         if not kernel.settings.client:
             _ = self._failures  # A member serves these operations to untrusted clients.
-            kernel.telemetry.add_cluster_metrics("consumer_lag", self._collect_lag)
+            kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)
 
     def _add_consumer(self, declared: DurableSubscription, subscriber: MessageSubscriber) -> None:
-        self._consumer_groups.add(GroupConsumer(self._consumer_groups, declared, subscriber))
+        consumer = GroupConsumer(self._consumer_groups, declared, subscriber)
+        self._consumer_groups.add(consumer)
+        if self._broker is not None and any(map(is_broker_topic, declared.patterns)):
+            self._consumer_groups.add(self._broker.consumer(consumer))
 
     @cached_property
     def _failures(self) -> EventFailures:
         from microos.event._failures import EventFailures  # Few clients need this module.
 
-        machine, scan = self._consumer_groups.machine, partial(_PageIterator, self)
-        return EventFailures(self._kernel, self._store, machine, self._name, self._append, scan)
+        machine, scan = self._consumer_groups.machine, partial(PageIterator, self._reads)
+        return EventFailures(
+            self._kernel, self._store, self._broker, machine, self._name, self._append, scan
+        )
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -170,143 +148,15 @@ class Events(Handle):
             ValueError: If `topic` is not a valid name or pattern.
         """
         check_patterns([topic])
-        return Topic(self, topic, type)
+        return Topic(topic, type, self._writer, self._reads, self._tasks)
 
     # Publishing.
-
-    def _require_write(self, topic: str) -> None:
-        """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
-        require_write(self._access, topic)
-
-    async def _append(
-        self,
-        topic: str,
-        records: Sequence[EventRecord],
-        timeout: float,
-        *,
-        is_relayed: bool = False,
-    ) -> list[int]:
-        """Append records in order, and return their positions.
-
-        Args:
-            topic: The label for traces and metrics. The records themselves may have other topics.
-            is_relayed: Whether the records come from other publishers. They continue their own
-                traces, and have already been authorized.
-
-        Raises:
-            UncertainError: If a later batch fails after earlier ones were stored.
-            MicroosError: Any error raised by `EventStore.publish`.
-        """
-        positions: list[int] = []
-        with self._kernel.telemetry.recorder.span(
-            "publish", topic, durations=self._durations
-        ) as span:
-            packed = span._encode_event_context()
-            # Dead letters are also timestamped with the current time, so that they appear in
-            # queries for recent events.
-            now = int(self._clock.wall() * 1e6)
-            # They keep their span, whose trace contains the failed attempts.
-            is_relayed |= topic.endswith(DEAD_LETTER_SUFFIX)
-            records = [
-                msgspec.structs.replace(
-                    record, time=now, span=(is_relayed and record.span) or packed
-                )
-                for record in records
-            ]
-            for part in in_batches(map(encode, records), lambda record: (record,)):
-                try:
-                    published = await self._store.publish(part, timeout=timeout)
-                except MicroosError as error:
-                    if not positions:
-                        raise
-                    raise UncertainError(
-                        f"only the first {len(positions)} of {len(records)} events published to "
-                        f"{topic!r} were acknowledged: {error}; republish the remaining events",
-                        stored=len(positions),
-                    ) from error
-                repeated = frozenset(published.repeated)
-                for i, position in enumerate(published.positions):
-                    record = records[len(positions)]
-                    positions.append(position)
-                    is_task = record.topic.startswith(TASK_PREFIX)
-                    if i not in repeated and not (is_task or original_id(record)):
-                        payload = _message_payload(record, is_relayed=is_relayed)
-                        self._messages.forward_event(
-                            record.topic, payload, record.span, is_relayed=is_relayed
-                        )
-            ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
-            span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
-        return positions
-
-    def _record(
-        self,
-        topic: str,
-        value: Any,
-        key: str,
-        id: str,
-        metadata: Mapping[str, str],
-        content_type: str,
-        origin: str = "",
-        codec: Codec[Any] = UNTYPED,
-    ) -> EventRecord:
-        """Validate and build the record for a new event. `_append` sets its timestamp.
-
-        Args:
-            origin: Defaults to this node's service name, falling back to the node name.
-            codec: Encodes the value, unless a content type is given.
-
-        Raises:
-            TypeError, ValueError, LimitError: If an argument is invalid.
-        """
-        # Enforce a stricter limit than the record format does, to leave room for dead-letter
-        # metadata.
-        for name, text in (("key", key), ("id", id), ("content_type", content_type)):
-            require_str(name, text)
-            if len(text) > limits.EVENT_STRING_LENGTH // 2:
-                raise LimitError(
-                    f"cannot publish to {topic!r}: {name} is too long ({len(text)} characters, "
-                    f"maximum {limits.EVENT_STRING_LENGTH // 2})"
-                )
-        if not isinstance(metadata, Mapping):
-            raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
-        if len(metadata) > limits.EVENT_METADATA_PAIRS - 4:
-            raise LimitError(
-                f"cannot publish to {topic!r}: too many metadata entries ({len(metadata)}, "
-                f"maximum {limits.EVENT_METADATA_PAIRS - 4})"
-            )
-        for name, text in metadata.items():
-            require_str("metadata key", name)
-            require_str(f"metadata {name!r}", text)
-            if max(len(name), len(text)) > limits.EVENT_STRING_LENGTH:
-                raise LimitError(
-                    f"cannot publish to {topic!r}: metadata entry {name[:40]!r} exceeds the "
-                    f"maximum length of {limits.EVENT_STRING_LENGTH} characters"
-                )
-        if content_type:
-            data = value.encode() if isinstance(value, str) else value
-            if not isinstance(data, bytes):
-                raise TypeError(
-                    f"cannot publish to {topic!r}: the value must be bytes or str when "
-                    f"content_type is specified, got {type(value).__name__}"
-                )
-        else:
-            data = codec.encode(value, f"topic {topic!r}")
-        if len(data) > limits.EVENT_MAX:
-            raise LimitError(
-                f"cannot publish to {topic!r}: event size ({len(data)} bytes) exceeds the limit "
-                f"of {limits.EVENT_MAX} bytes; store the payload in the KV store and publish its "
-                "key instead"
-            )
-        origin = origin or self._origin
-        return EventRecord(topic, key, id, 0, origin, data, content_type, dict(metadata))
 
     async def _publish_dead_letter(self, group: str, letter: DeadLetter) -> int:
         """Publish a dead letter, and return its position, or 0 if the event has expired."""
         if self._kernel.local.is_untrusted:
             return await self._delegated.publish_dead_letter(group, letter)
-        record = letter.record(group)
-        (position,) = await self._append(record.topic, [record], TIMEOUT)
-        return position
+        return await self._writer.append_dead_letter(letter.record(group))
 
     # Failing events and dead letters.
 
@@ -451,18 +301,6 @@ class Events(Handle):
 
     # Reading.
 
-    async def _read(self, after: int, event_filter: EventFilter) -> EventPage:
-        """Return the next page of events after a position, without waiting for new ones."""
-        page = await self._store.read(after, event_filter, until=self._clock.now())
-        self._report_missing(page, event_filter)
-        return page
-
-    def _readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
-        """Filter out the events that the caller isn't allowed to read."""
-        if not self._access.guards_data and actor.get() is None:
-            return events
-        return [each for each in events if may_read(self._access, decode_record(each.record).topic)]
-
     async def search(
         self,
         topic: str = "**",
@@ -492,7 +330,7 @@ class Events(Handle):
                 bound.
             after: Return only events after this `Event.position`. The result may contain fewer than
                 `limit` events, but it is empty only if there are no later events. Can't be combined
-                with `offset` or `reverse`.
+                with `offset` or `reverse`, and Kafka rejects it with `RejectedError`.
             limit: The maximum number of events to return, 10 by default. The result is also
                 truncated once it reaches 8 MiB.
             offset: The number of matching events to skip. Defaults to 0.
@@ -524,16 +362,21 @@ class Events(Handle):
             (topic,), key=key, origin=origin, since=since, until=until or float("inf")
         )
         with self._read_timeout("search", timeout):
-            if after is None:
+            if after is not None and (offset or reverse):
+                raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
+            if broker := self._reads.broker_for(event_filter, after):
+                found = await broker.search(event_filter, offset + limit, reverse=reverse)
+                sizes = accumulate(len(each.record) for each in found[offset:])
+                limit = min(limit, 1 + sum(size < limits.RPC_BODY_MAX // 2 for size in sizes))
+                page = EventPage(tuple(found[offset:]), 0)
+            elif after is None:
                 page = await self._store.search(
                     event_filter, limit=limit, offset=offset, reverse=reverse
                 )
-                self._report_missing(page, event_filter)
-            elif offset or reverse:
-                raise ValueError("search: `after` cannot be combined with `offset` or `reverse`")
+                self._reads.report_missing(page, event_filter)
             else:
-                page = await self._read(after, event_filter)
-        return [decode_event(found, UNTYPED) for found in self._readable(page.events[:limit])]
+                page = await self._reads.read(after, event_filter)
+        return [decode_event(each, UNTYPED) for each in self._reads.readable(page.events[:limit])]
 
     async def chain(self, key: str, *, timeout: float = inf) -> list[Event[Any]]:
         """Return every retained event with the given key, across topics and in log order.
@@ -554,13 +397,14 @@ class Events(Handle):
             raise ValueError(
                 "chain: key must not be empty; specify the key used to publish the events"
             )
-        pages = _PageIterator(self, EventFilter(key=key))
+        event_filter = EventFilter(key=key)
         with self._read_timeout("chain", timeout):
-            return [
-                decode_event(found, UNTYPED)
-                async for page in pages
-                for found in self._readable(page)
-            ]
+            if self._broker is None:
+                pages = PageIterator(self._reads, event_filter)
+                found = [stored async for page in pages for stored in page]
+            else:
+                found = await self._broker.search(event_filter, 1 << 62)
+        return [decode_event(each, UNTYPED) for each in self._reads.readable(found)]
 
     @contextmanager
     def _read_timeout(self, operation: str, timeout: float) -> Iterator[None]:
@@ -573,42 +417,6 @@ class Events(Handle):
             f"event.{operation} timed out after {timeout:g} s; retry or increase the timeout",
             reason="deadline",
         )
-
-    async def _read_after(
-        self, after: int, event_filter: EventFilter
-    ) -> tuple[Sequence[StoredEvent], int]:
-        """Wait for a subscription's next events, and return them with the new position.
-
-        Raises:
-            UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
-        """
-        while True:
-            require_read(self._access, event_filter.patterns)
-            until, page = self._clock.now() + READ_WAIT, None
-            try:
-                with self._kernel.access_control.until_rules_change():
-                    page = await self._store.read(after, event_filter, until=until)
-            except (UnavailableError, UncertainError):
-                # Keep retrying, so that the subscription survives a Redis or cluster outage.
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                continue
-            if page is None:  # The authorization policy changed, so check access again.
-                continue
-            self._report_missing(page, event_filter)
-            after, events = page.position, self._readable(page.events)
-            if events:
-                return events, after
-
-    def _report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
-        if page.missing:
-            reason = (
-                "some older events were skipped because they are currently unavailable on all nodes"
-            )
-            self._report_failure(event_filter.patterns[0], reason)
-
-    def _report_failure(self, topic: str, reason: str) -> None:
-        """Log an event that a subscription has to skip."""
-        self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, reason))
 
     # Consumer groups and retention.
 
@@ -630,47 +438,11 @@ class Events(Handle):
 
     async def _all_groups(self) -> list[GroupInfo]:
         groups = self._failures.summarize(await self._failures.first_position())
-        known = self._consumer_groups.machine.groups
-        self._handled_until = {n: each for n, each in self._handled_until.items() if n in known}
-        lags = [await self._lag(each.name) for each in groups]
+        lags = [await self._lag.measure(each.name) for each in groups]
         return [
             msgspec.structs.replace(each, lag=lag, oldest=oldest)
             for each, (lag, oldest) in zip(groups, lags, strict=True)
         ]
-
-    async def _collect_lag(self, timeout: float) -> list[MetricFamily]:
-        names = sorted(self._consumer_groups.machine.groups)
-        samples = [Sample((name,), float((await self._lag(name))[0])) for name in names]
-        help = f"Events that a consumer group has yet to handle, capped at {LAG_MAX}."
-        return [MetricFamily("microos_consumer_lag", "gauge", help, ("group",), samples)]
-
-    async def _lag(self, name: str) -> tuple[int, float]:
-        """Return a group's lag, and the Unix time of its oldest unhandled event or else 0."""
-        group = self._consumer_groups.machine.groups.get(name)
-        if group is None:
-            return 0, 0.0
-        progress = [partition.progress for partition in group.partitions]
-        after = min(until for each in progress for _, until in ((0, each.position), *each.lagging))
-        # The offsets of idle partitions are rarely committed, so resume where the last scan ended.
-        scanned, patterns, until = self._handled_until.get(name, (None, (), 0))
-        if scanned is group and patterns == group.patterns:
-            after = max(after, until)
-        pending = [e.position for each in progress for e in each.pending if e.position <= after]
-        lag = len(pending)
-        first: Sequence[StoredEvent] = ()
-        if pending:
-            first = await anext(_PageIterator(self, group.event_filter(), min(pending) - 1), ())
-        is_handled, patterns, unread = group.progress(), group.patterns, 0
-        pages = _PageIterator(self, group.event_filter(), after)
-        async for page in pages:
-            unhandled = [found for found in page if not is_handled(found.position, found.key)]
-            unread, first = unread + len(unhandled), first or unhandled
-            if not (unread or pages.missing):
-                self._handled_until[name] = group, patterns, pages.position
-            if lag + unread >= LAG_MAX:
-                break
-        oldest = decode_record(first[0].record).time / 1e6 if first else 0.0
-        return min(lag + unread, LAG_MAX), oldest
 
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
@@ -697,6 +469,8 @@ class Events(Handle):
         if not self._kernel.local.is_untrusted:
             self._consumer_groups.machine.authorize_deletion(group, self._access)
         await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
+        if self._broker is not None:  # Only now has the deletion certainly been authorized.
+            await self._broker.delete_group(group)
 
     async def retention(
         self,
@@ -709,7 +483,8 @@ class Events(Handle):
         """Get or change the cluster-wide retention policy.
 
         Settings that you omit are left unchanged, so calling this method without arguments returns
-        the current policy.
+        the current policy. With Kafka, the policy applies only to tasks, platform events and dead
+        letters; Kafka's own configuration governs the rest.
 
         Args:
             seconds: How long events are retained, at least 1. A new cluster uses 24 hours.
@@ -724,7 +499,7 @@ class Events(Handle):
 
         Raises:
             TypeError, ValueError: If an argument is invalid. Nothing is changed.
-            RejectedError: If you set quotas while events are stored in Redis.
+            RejectedError: If you set quotas while events are stored in Redis or Kafka.
             UnauthorizedError: If a change requires the scope `microos:event:write`, and the caller
                 lacks it.
             NoQuorumError: If there is no leader, so nothing was changed.
@@ -746,310 +521,23 @@ class Events(Handle):
         command = SetRetention(None if seconds is None else int(seconds), size, dict(quotas or {}))
         if command != SetRetention():
             command.authorize(self._access)
+        if self._broker is not None and any(map(is_broker_topic, quotas or ())):
+            raise RejectedError(
+                f"event.backend: topic quotas are not supported by {self._broker.name}; configure "
+                "the topic's retention there instead"
+            )
         return await self._store.set_retention(command, timeout=timeout)
 
 
-class Topic(Handle, Generic[T]):
-    """A typed handle for publishing and subscribing to durable events on one topic.
+def _open_backends(kernel: Kernel, log: EventLog | None) -> tuple[EventStore, EventBroker | None]:
+    # The adapters are imported lazily, because most nodes use only the cluster's own event log.
+    url, broker = kernel.settings.event.backend, None
+    if url.startswith("kafka"):
+        from microos.event._kafka.broker import KafkaBroker
 
-    Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
-    the events may still be stored, so pass explicit event IDs if you intend to retry.
+        broker = KafkaBroker(kernel)
+    elif url:
+        from microos.event._redis import RedisLog
 
-    Example:
-        >>> placed = node.event.topic("order.placed", int)
-        >>> async with placed.subscribe() as events:
-        ...     await placed.publish(995, key="o-1", id="o-1")
-        ...     (await anext(events)).value
-        'o-1'
-        995
-    """
-
-    def __init__(self, events: Events, name: str, type: Any) -> None:
-        self.name = name
-        """The topic name or pattern that this handle was created with."""
-        self._events = events
-        self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
-
-    @in_caller
-    async def publish(
-        self,
-        value: T,
-        *,
-        key: str = "",
-        id: str = "",
-        metadata: Mapping[str, str] | None = None,
-        content_type: str = "",
-        delay: Duration | None = None,
-        at: Instant | None = None,
-        timeout: float = TIMEOUT,
-    ) -> str:
-        """Publish an event, and wait until a majority of the voters has stored it.
-
-        Args:
-            value: The payload, of the topic's type and at most 1 MiB when encoded.
-            key: The partition key, up to 256 characters. A consumer group handles events with the
-                same key in order. By default the event has no key and is unordered.
-            id: An idempotency key, up to 256 characters. If an event with the same ID was published
-                to the topic in the last ten minutes, the duplicate is discarded. By default a
-                unique ID is assigned.
-            metadata: Up to 28 headers, as a mapping from strings to strings.
-            content_type: The media type of `value`, if you have already encoded it as `bytes` or
-                `str`.
-            delay: How long to hold the event back, in seconds or as a `timedelta`. A delayed event
-                is stored durably, counts against `task.quota`, and enters the log once it is due.
-            at: When to publish the event, as Unix time or an aware `datetime`, instead of `delay`.
-            timeout: Seconds to wait for the event to be stored. Defaults to 5.
-
-        Returns:
-            The ID of the event.
-
-        Raises:
-            NoQuorumError: If there is no leader, so the event wasn't stored.
-            UncertainError: If the event may or may not have been stored. If you passed an `id`, it
-                is safe to retry.
-            LimitError: If the event is too large, or the topic has reached its quota.
-            UnauthorizedError: If the caller isn't allowed to publish to the topic.
-            TypeError: If `value` is not of the topic's type, or can't be encoded.
-            ValueError: If the topic is a pattern or a platform topic.
-
-        Example:
-            >>> placed = node.event.topic("order.placed", int)
-            >>> await placed.publish(995, key="o-1", id="o-1")
-            'o-1'
-            >>> await placed.publish(995, key="o-1", id="o-1")  # A duplicate, which is ignored.
-            'o-1'
-            >>> len(await node.event.search("order.placed"))
-            1
-        """
-        (found,) = await self.publish_many(
-            [value],
-            keys=[key],
-            ids=[id],
-            metadata=[metadata or {}],
-            content_type=content_type,
-            delay=delay,
-            at=at,
-            timeout=timeout,
-        )
-        return found
-
-    @in_caller
-    async def publish_many(
-        self,
-        values: Sequence[T],
-        *,
-        keys: Sequence[str] = (),
-        ids: Sequence[str] = (),
-        metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = None,
-        content_type: str = "",
-        delay: Duration | None = None,
-        at: Instant | None = None,
-        timeout: float = TIMEOUT,
-    ) -> list[str]:
-        """Publish several events in order. This is much faster than calling `publish` for each.
-
-        A batch of up to 1,024 events and 512 KiB is stored atomically. Larger inputs are split into
-        several batches.
-
-        Args:
-            values: The payloads, as for `publish`.
-            keys: One partition key per value. By default the events have no keys.
-            ids: One idempotency key per value. By default unique IDs are assigned.
-            metadata: Either one mapping of strings for all events, or a sequence with one per
-                value.
-            content_type: The media type of all values, if you have already encoded them.
-            delay: How long to hold the events back, as for `publish`.
-            at: When to publish the events, as for `publish`.
-            timeout: Seconds to wait for each batch to be stored. Defaults to 5.
-
-        Returns:
-            The IDs of the events, in the order of `values`.
-
-        Raises:
-            UncertainError: If the outcome is unknown. If earlier batches succeeded,
-                `error.facts["stored"]` is the number of events that were definitely stored.
-            ValueError: If `keys`, `ids` or `metadata` doesn't have one item per value.
-            NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
-        """
-        check_publishable(self.name)
-        require_seconds("timeout", timeout)
-        pairs = [metadata or {}] * len(values) if isinstance(metadata, Mapping | None) else metadata
-        for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
-            if given and len(given) != len(values):
-                raise ValueError(
-                    f"cannot publish to {self.name!r}: `{name}` must have the same length as "
-                    f"`values` (expected {len(values)}, got {len(given)})"
-                )
-        records = [
-            self._events._record(
-                self.name,
-                value,
-                keys[i] if keys else "",
-                ids[i] if ids else "",
-                pairs[i],
-                content_type,
-                codec=self._codec,
-            )
-            for i, value in enumerate(values)
-        ]
-        due = 0.0 if delay is None and at is None else self._events._tasks()._due_time(delay, at)
-        return await in_node(self._store(records, timeout, due))
-
-    def _outbox_record(
-        self, value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
-    ) -> EventRecord:
-        """Validate, authorize and trace an event that an outbox will publish later."""
-        events = self._events
-        check_publishable(self.name)
-        events._require_write(self.name)
-        record = events._record(
-            self.name, value, key, id, metadata, content_type, codec=self._codec
-        )
-        fields = {EVENT_ID: id} if id else {}
-        with events._kernel.telemetry.recorder.span("publish", self.name, fields) as span:
-            return msgspec.structs.replace(record, span=span._encode_event_context())
-
-    async def _store(
-        self, records: Sequence[EventRecord], timeout: float, due: float = 0.0
-    ) -> list[str]:
-        self._events._require_write(self.name)
-        if due and records:
-            ids: list[str] = await self._events._tasks()._delay_events(records, due, timeout)
-            return ids
-        positions = await self._events._append(self.name, records, timeout)
-        return list(map(effective_id, records, positions))
-
-    @any_thread
-    def subscribe(
-        self,
-        *,
-        since: float | None = None,
-        after: int | None = None,
-        origin: str = "",
-        metadata: Mapping[str, str] | None = None,
-    ) -> EventReader[T]:
-        """Return an async iterator over the events on this topic, in log order.
-
-        The subscription starts when you enter its `async with` block or, if you don't use one, on
-        the first read. By default, it yields only the events published from that point on. A slow
-        reader doesn't miss events unless they expire before being read.
-
-        Every subscription receives every matching event. To distribute events across nodes instead,
-        declare a handler with `Service.on` and `durable=True`.
-
-        Args:
-            since: If given, replay the retained events from this Unix time onward. Pass 0 to
-                replay all of them.
-            after: If given, resume after this `Event.position`.
-            origin: If given, yield only events published by this service or node.
-            metadata: If given, yield only events whose metadata contains all of these entries.
-        """
-        if since is not None:
-            require_seconds("since", since)
-        if after is not None:
-            require_count("after", after)
-        for name, text in (metadata or {}).items():
-            require_str(f"metadata {name!r}", text)
-        event_filter = EventFilter(
-            (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
-        )
-        if after is None and since is not None:
-            after = 0
-        return EventReader(self._events, event_filter, self._codec, after)
-
-
-class EventReader(ClosableIterator[Event[T]]):
-    """An async iterator over the events on a topic, as returned by `Topic.subscribe`.
-
-    The iterator waits for new events indefinitely, and keeps retrying while the event store is
-    unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
-    to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
-
-    Don't instantiate this class yourself.
-
-    Example:
-        >>> placed = node.event.topic("order.placed", int)
-        >>> ids = await placed.publish_many([500, 995])
-        >>> async with placed.subscribe(since=0) as events:
-        ...     print((await anext(events)).value, (await anext(events)).value)
-        500 995
-    """
-
-    def __init__(
-        self, events: Events, event_filter: EventFilter, codec: Codec[T], after: int | None
-    ) -> None:
-        self._events = events
-        self._filter = event_filter
-        self._codec = codec
-        self._starts_at_end = after is None
-        self._position = after or 0
-        self._pending: deque[StoredEvent] = deque()
-
-    async def _acquire(self) -> None:
-        if self._starts_at_end:
-            self._position = await self._events._store.end()
-
-    @in_caller
-    async def __anext__(self) -> Event[T]:
-        """Return the next event. Events of the wrong type are logged and skipped."""
-        while True:
-            found = await in_node(self._next())
-            try:
-                return decode_event(found, self._codec)
-            except RejectedError as error:
-                in_node_now(
-                    partial(self._events._report_failure, self._filter.patterns[0], str(error))
-                )
-
-    async def _receive(self) -> StoredEvent:
-        while not self._pending:
-            read = self._events._read_after(self._position, self._filter)
-            found, self._position = await self._unless_closed(read)
-            self._pending.extend(found)
-        return self._pending.popleft()
-
-
-class _PageIterator:
-    """Pages through the matching events that existed when iteration began."""
-
-    def __init__(self, events: Events, event_filter: EventFilter, after: int = 0) -> None:
-        self._events = events
-        self._filter = event_filter
-        self.position = after
-        self.missing = 0
-        self._end: int | None = None
-
-    def __aiter__(self) -> _PageIterator:
-        return self
-
-    async def __anext__(self) -> tuple[StoredEvent, ...]:
-        if self._end is None:
-            self._end = await self._events._store.end()
-        if self.position >= self._end:
-            raise StopAsyncIteration
-        page = await self._events._read(self.position, self._filter)
-        self.position = page.position
-        self.missing += page.missing
-        return page.events
-
-
-def _open_store(kernel: Kernel, log: EventLog | None) -> EventStore:
-    if kernel.settings.event.backend:
-        from microos.event._redis import RedisLog  # Most nodes use the cluster's own event log.
-
-        return RedisLog(kernel)
-    if log is None:
-        return RemoteLog(kernel, EventPublisher(kernel))
-    return log
-
-
-def _message_payload(record: EventRecord, *, is_relayed: bool) -> bytes:
-    """Return the payload for transient subscribers, falling back to bytes if it is malformed."""
-    try:
-        payload = packed_value(record)
-        if is_relayed:
-            # The payload is spliced into a batch, so anything but one value could forge a message.
-            msgspec.msgpack.decode(payload, type=msgspec.Raw)
-        return payload
-    except (ValueError, *DECODE_ERRORS):
-        return encode(record.data)
+        return RedisLog(kernel), None
+    return RemoteLog(kernel, EventPublisher(kernel)) if log is None else log, broker

@@ -48,6 +48,7 @@ from microos.event._group_machine import (
     UnackedEvent,
 )
 from microos.event._record import (
+    BROKER_POSITIONS,
     FAILED_ATTEMPTS,
     FAILED_GROUP,
     FAILED_ID,
@@ -59,7 +60,7 @@ from microos.event._record import (
     decode_record,
     original_id,
 )
-from microos.event._store import READ_WAIT, EventStore
+from microos.event._store import READ_WAIT, EventBroker, EventStore
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -74,6 +75,9 @@ from microos.event._topic import (
 STUCK_ATTEMPTS = 4
 STUCK_DURATION = 5.0
 """An event is stuck after `STUCK_ATTEMPTS` failures, or two that are this many seconds apart."""
+
+FETCH_SIZE = 32
+"""The number of failing events to fetch from a broker at a time."""
 
 _EVERYTHING = EventFilter(
     tuple(
@@ -185,6 +189,7 @@ class EventFailures:
         self,
         kernel: Kernel,
         store: EventStore,
+        broker: EventBroker | None,
         machine: GroupMachine,
         name: str,
         append: Callable[[str, Sequence[EventRecord], float], Awaitable[list[int]]],
@@ -194,6 +199,7 @@ class EventFailures:
         self._access = kernel.access
         self._clock = kernel.runtime.clock
         self._store = store
+        self._broker = broker
         self._machine = machine
         self._name = name
         self._append = append
@@ -290,10 +296,11 @@ class EventFailures:
         patterns = self._require_group(request.group)
         candidates = self._candidates(request.group, first, is_dead=request.is_dead)
         found, size, page = list[_FoundFailure](), 0, dict[int, StoredEvent]()
-        for candidate in candidates:
+        for i, candidate in enumerate(candidates):
             if len(found) >= request.limit or size >= limits.RPC_BODY_MAX // 2:
                 break
-            each = await self._load(request.group, patterns, candidate, page)
+            following = candidates[i + 1 : i + FETCH_SIZE]
+            each = await self._load(request.group, patterns, candidate, page, following)
             topics = [each.stored_topic] if each.topic else patterns
             if all(may_see(self._access, topic) for topic in topics):
                 found.append(each)
@@ -331,9 +338,19 @@ class EventFailures:
         patterns: tuple[str, ...],
         failure: _FoundFailure,
         page: dict[int, StoredEvent],
+        following: Sequence[_FoundFailure] = (),
     ) -> _FoundFailure:
         """Add the event to a failure. `page` caches the last read, which may contain the next."""
-        if failure.position not in page:
+        if self._broker is not None and failure.position >= BROKER_POSITIONS:
+            if failure.position not in page:
+                wanted = [
+                    (each.topic, each.position)
+                    for each in (failure, *following)
+                    if EventFilter(patterns).matches_topic(each.topic) and "*" not in each.topic
+                ]
+                page.clear()
+                page.update(await self._broker.fetch(wanted))
+        elif failure.position not in page:
             event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
             after = max(0, failure.position - 1)
             with on_behalf_of(None):

@@ -141,6 +141,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The service that declares the consumer's handler."""
     client_id: _Text = ""
     """The consumer's node ID if it is an untrusted client, whose view must include the group."""
+    since: _Time = 0.0
+    """The Unix time at which a new group starts in an `EventBroker`."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -222,6 +224,23 @@ class AuditTaskAction(msgspec.Struct, frozen=True, array_like=True, tag=8):
     by: EventOperator
 
 
+class BrokerFailure(msgspec.Struct, frozen=True, array_like=True):
+    """A failing event in an `EventBroker`."""
+
+    error: FailedAttempt
+    attempts: _Count
+
+
+class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
+    """Record the failures of a consumer whose partitions and offsets an `EventBroker` manages."""
+
+    group: _Name
+    failing: Annotated[tuple[BrokerFailure, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
+    handled: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
+    """The positions of events that are no longer failing."""
+    dead_letters: Annotated[tuple[NewDeadLetter, ...], msgspec.Meta(max_length=1)] = ()
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -235,7 +254,7 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters | AuditTaskAction
 
-Command = JoinGroup | LeaveGroup | CommitOffsets | DeleteGroup | OperatorCommand
+Command = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures | DeleteGroup | OperatorCommand
 
 ConsumerId = tuple[SessionId, int]
 """A session and the consumer's number within it."""
@@ -287,6 +306,7 @@ class _FailuresSnapshot(msgspec.Struct, frozen=True, array_like=True):
     letters: tuple[tuple[int, tuple[str, DeadLetterState]], ...] = ()
     evicted_until: int = 0
     unlisted: tuple[tuple[str, _UnlistedLetters], ...] = ()
+    in_broker: tuple[BrokerFailure, ...] = ()
 
 
 class GroupFailures:
@@ -305,6 +325,8 @@ class GroupFailures:
         """The highest position that has been evicted from `letters`."""
         self.unlisted = dict(state.unlisted)
         """For each topic, the range of the dead letters that were evicted while unresolved."""
+        self.in_broker = {each.error.position: each for each in state.in_broker}
+        """The failing events in an `EventBroker`, by position."""
 
     def dump(self) -> _FailuresSnapshot:
         return _FailuresSnapshot(
@@ -313,7 +335,32 @@ class GroupFailures:
             tuple(self.letters.items()),
             self.evicted_until,
             tuple(self.unlisted.items()),
+            tuple(self.in_broker.values()),
         )
+
+    def add_new(self, letters: tuple[NewDeadLetter, ...]) -> None:
+        """Record the dead letters that a consumer has published."""
+        for letter in letters:
+            # An operator may have skipped the event while its dead letter was being published.
+            wanted = self.interventions.get(letter.original)
+            is_skipped = wanted is not None and wanted.action == "skip"
+            self.add(letter.position, letter.topic, "skipped" if is_skipped else "unresolved")
+
+    def report(self, body: ReportFailures) -> None:
+        """Apply a report. Failing events beyond the limit are listed once there is room."""
+        self.add_new(body.dead_letters)
+        for position in (*body.handled, *(each.original for each in body.dead_letters)):
+            if self.in_broker.pop(position, None) is not None:
+                self.interventions.pop(position, None)
+        for new in body.failing:
+            position, old = new.error.position, self.in_broker.get(new.error.position)
+            if old or len(self.in_broker) < PARTITIONS * limits.EVENT_ERRORS_PER_PARTITION:
+                since = old.error.since if old else new.error.time
+                error = msgspec.structs.replace(new.error, since=since)
+                self.in_broker[position] = BrokerFailure(error, new.attempts)
+            wanted = self.interventions.get(position)
+            if wanted is not None and new.attempts > wanted.attempts:
+                del self.interventions[position]
 
     def unresolved(self, first: int) -> list[tuple[int, str]]:
         """Return the positions and topics of the listed dead letters from position `first` on."""
@@ -385,6 +432,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The service that created the group."""
     is_untrusted: bool = False
     """Whether an untrusted client created the group, and so chose its first offsets."""
+    since: float = 0.0
+    """See `JoinGroup`."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -459,6 +508,9 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 self._remove(name, ((session, consumer),), events)
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
+            case ReportFailures() if command.group in self.groups:
+                self.failures[command.group].report(command)
+                events.append(GroupChanged(command.group))
             case DeleteGroup(name):
                 self._delete(name)
             case ResolveFailing() if command.group in self.groups:
@@ -491,6 +543,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                 body.platform_after,
                 body.service,
                 bool(body.client_id),
+                body.since,
             )
             self.failures[body.group] = GroupFailures(_FailuresSnapshot())
         # `authorize` can't decide this, because it may run before the group has been created.
@@ -551,11 +604,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Apply a commit's errors and dead letters, and forget the events that it acknowledges."""
         failures = self.failures[body.group]
         interventions = failures.interventions
-        for letter in body.dead_letters:
-            # An operator may have skipped the event while its dead letter was being published.
-            wanted = interventions.get(letter.original)
-            is_skipped = wanted is not None and wanted.action == "skip"
-            failures.add(letter.position, letter.topic, "skipped" if is_skipped else "unresolved")
+        failures.add_new(body.dead_letters)
         if not (failures.errors or body.failures or interventions):
             return
         changed = {
@@ -719,16 +768,21 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         unless their dead letter was rejected.
         """
         group, failures, found = self.groups[name], self.failures[name], {}
-        for number, partition in enumerate(group.partitions):
-            for event in partition.progress.pending:
-                error = failures.errors.get(number, {}).get(event.position)
-                wanted = failures.interventions.get(event.position)
-                # An attempt that is still running doesn't count as a failure.
-                has_failed = error is not None or event.attempts > event.is_running
-                action = "retry" if wanted is None else wanted.action
-                is_rejected = action == "dead-letter" and error is not None and error.is_final
-                if has_failed and (action == "retry" or is_rejected):
-                    found[event.position] = event, error
+        candidates = [
+            (event, failures.errors.get(number, {}).get(event.position))
+            for number, partition in enumerate(group.partitions)
+            for event in partition.progress.pending
+        ]
+        for position, each in failures.in_broker.items():
+            candidates.append((UnackedEvent(position, each.attempts), each.error))
+        for event, error in candidates:
+            wanted = failures.interventions.get(event.position)
+            # An attempt that is still running doesn't count as a failure.
+            has_failed = error is not None or event.attempts > event.is_running
+            action = "retry" if wanted is None else wanted.action
+            is_rejected = action == "dead-letter" and error is not None and error.is_final
+            if has_failed and (action == "retry" or is_rejected):
+                found[event.position] = event, error
         return found
 
     # Untrusted clients.
@@ -747,6 +801,11 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
                     access.reject(resource, "the consumer is attributed to another node or service")
             case CommitOffsets() if group is not None:
                 require_read(access, group.patterns)
+            case ReportFailures():
+                if group is None or not access.runs(group.service):
+                    access.reject(resource, "it doesn't belong to the client's service")
+                else:
+                    require_read(access, group.patterns)
             case DeleteGroup():
                 self.authorize_deletion(command.group, access)
             case ResolveFailing() | ResolveDeadLetters() | DiscardDeadLetters():
@@ -778,7 +837,14 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             if any(state.client_id == client_id for _, state in group.consumers)
         }
         failures = {
-            name: _FailuresSnapshot(tuple(self.failures[name].interventions.items()))
+            name: _FailuresSnapshot(
+                tuple(self.failures[name].interventions.items()),
+                # The client needs only the positions, and may not be allowed to read the errors.
+                in_broker=tuple(
+                    BrokerFailure(FailedAttempt(position, 0, "", "", 0.0), 0)
+                    for position in self.failures[name].in_broker
+                ),
+            )
             for name in groups
         }
         return _GroupSnapshot(groups, failures, self.audit.tail(100 if may_audit else 0))

@@ -17,6 +17,9 @@ T = TypeVar("T")
 PARTITIONS = 64
 """The number of partitions in a consumer group. It must never change for an existing cluster."""
 
+BROKER_POSITIONS = 1 << 62
+"""With an `EventBroker`, its events have the positions from this one on."""
+
 # Metadata keys of dead letters, and of the events that `Events.retry` republishes.
 FAILED_GROUP = "microos.group"
 """The group that failed to handle the event. A retry is delivered only to this group."""
@@ -60,7 +63,10 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     origin: str
     """The name of the service or node that published the event."""
     position: int
-    """The event's offset in the log. Positions increase monotonically, but may have gaps."""
+    """The event's offset in the log. Positions increase monotonically, but may have gaps.
+
+    In Kafka, they increase only within a partition.
+    """
     metadata: dict[str, str] = {}
     """The headers that the publisher attached."""
     content_type: str = ""

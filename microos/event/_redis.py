@@ -13,6 +13,7 @@ The Redis client is synchronous, so all requests run in worker threads.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -26,6 +27,7 @@ from microos._cluster.kernel import Kernel
 from microos.errors import (
     MicroosError,
     RejectedError,
+    SettingsError,
     UnavailableError,
     UncertainError,
 )
@@ -34,7 +36,6 @@ from microos.event._ids import WINDOW
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._record import StoredEvent, decode_record, key_hash
 from microos.event._store import EventPage
-from microos.event._transient import MessageFailed
 
 R = TypeVar("R")
 
@@ -126,7 +127,7 @@ class RedisLog:
         self._clock = kernel.runtime.clock
         self._redis = redis
         self._client: Any = redis.Redis.from_url(
-            kernel.settings.event.backend,
+            re.sub("^valkey", "redis", kernel.settings.event.backend),
             socket_timeout=TIMEOUT,
             socket_connect_timeout=TIMEOUT,
             retry=Retry(NoBackoff(), 0),  # Fail fast if Redis is unreachable.
@@ -143,8 +144,16 @@ class RedisLog:
         self._changed = trio.Event()
         self._is_waiting = False
         """Whether a blocking `XREAD` is in flight."""
-        self._is_lost = False
-        """Whether the last request failed, so that an outage is logged only once."""
+        kernel.engines.add("event.backend", kernel.settings.event.backend, self._probe)
+
+    def _probe(self) -> None:
+        """Check that Redis responds, as `EngineMonitor.add` requires."""
+        try:
+            self._client.xlen(self._stream)
+        except (self._redis.AuthenticationError, self._redis.ResponseError, TypeError) as error:
+            raise SettingsError([f"event.backend: {error}; correct the URL"]) from None
+        except (self._redis.RedisError, OSError) as error:
+            raise UnavailableError(str(error).rstrip(".")) from None
 
     # Publishing.
 
@@ -360,25 +369,21 @@ class RedisLog:
     async def _run(self, function: Callable[[], R]) -> R:
         """Run a blocking Redis call in a worker thread, and translate its exceptions."""
         try:
-            result = await trio.to_thread.run_sync(
+            return await trio.to_thread.run_sync(
                 function, abandon_on_cancel=True, limiter=self._limiter
             )
         except self._redis.ResponseError as error:
             raise _rejected(error) from error
         except (self._redis.RedisError, OSError) as error:
-            reason = str(error).rstrip(".") or type(error).__name__
-            lost = UnavailableError(
-                f"event.backend: {reason}; check that Redis is running and that the address is "
-                "correct",
-                reason="connection_lost",
-            )
-            if not self._is_lost:
-                self._is_lost = True
-                diagnostic = MessageFailed("event.backend", "", str(lost))
-                self._kernel.runtime.observe("messages", diagnostic)
-            raise lost from error
-        self._is_lost = False
-        return result
+            raise _unavailable(error) from error
+
+
+def _unavailable(error: Exception) -> UnavailableError:
+    reason = str(error).rstrip(".") or type(error).__name__
+    return UnavailableError(
+        f"event.backend: {reason}; check that Redis is running and that the address is correct",
+        reason="connection_lost",
+    )
 
 
 def _rejected(error: Exception) -> RejectedError:

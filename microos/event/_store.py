@@ -1,23 +1,29 @@
-"""The interface that all durable event stores implement.
+"""The interfaces of the backends that hold durable events.
 
 | store | used by | keeps events in |
 |---|---|---|
 | `_log.EventLog` | members | the Raft log and this node's chunk files |
 | `_remote.RemoteLog` | nodes without a log | the log of a member, reached by RPC |
-| `_redis.RedisLog` | all nodes, if `event.backend` is set | a Redis stream |
+| `_redis.RedisLog` | all nodes, if `event.backend` names Redis | a Redis stream |
+
+Every node has one `EventStore`, whose consumer groups the cluster manages. If `event.backend` names
+Kafka, it also has an `EventBroker` (`_kafka/`), which takes over the application's topics.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Annotated, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 
 import msgspec
 
 from microos._base import limits
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
-from microos.event._record import StoredEvent
+from microos.event._record import EventRecord, StoredEvent
+
+if TYPE_CHECKING:
+    from microos.event._group_machine import ConsumerGroup
 
 T = TypeVar("T")
 
@@ -84,6 +90,58 @@ class EventStore(Protocol):
         Args:
             offset: The number of matching events to skip.
         """
+
+
+class BrokerSubscription(Protocol):
+    """A reader's place in each partition of some topics."""
+
+    async def read(self) -> Sequence[StoredEvent]:
+        """Wait for the next events, for as long as it takes. Cancelling this loses none."""
+
+    def close(self) -> None:
+        """Stop reading."""
+
+
+class EventBroker(Protocol):
+    """A partitioned log that manages its own consumer groups, and doesn't deduplicate.
+
+    It holds the topics for which `is_broker_topic` is true. Unless noted otherwise, its methods
+    raise `UnavailableError` if it is unreachable, and `RejectedError` if it denies the request.
+    """
+
+    name: str
+
+    def check_topic(self, topic: str) -> None:
+        """Raise `ValueError` if the broker doesn't allow a topic's name."""
+
+    async def publish(self, records: Sequence[EventRecord], timeout: float) -> list[int]:
+        """Append records that have IDs, and return their positions.
+
+        Raises:
+            UncertainError: If any of the records may have been stored.
+        """
+
+    def consumer(self, twin: Any) -> Any:
+        """Return a `GroupConsumer` that feeds the broker's events to another one's handler."""
+
+    async def search(
+        self, event_filter: EventFilter, count: int, *, reverse: bool = False
+    ) -> list[StoredEvent]:
+        """Return up to `count` matching events, oldest first unless `reverse` is set."""
+
+    async def fetch(self, wanted: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
+        """Return the retained events among those with the given topics and positions."""
+
+    async def subscribe(
+        self, event_filter: EventFilter, hint: Any, *, at_end: bool
+    ) -> BrokerSubscription:
+        """Start reading values of type `hint`, at the end or else at the filter's `since`."""
+
+    async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> tuple[int, float]:
+        """Return a group's lag and, with `with_age`, the Unix time of its oldest event."""
+
+    async def delete_group(self, name: str) -> None:
+        """Delete a group's offsets, or raise `ConflictError` if it still has consumers."""
 
 
 def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:

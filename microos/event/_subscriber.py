@@ -312,6 +312,7 @@ class GroupConsumer:
         """
         self.core: ConsumerCore | None = None
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
+        self.is_member = False
         self._can_read = True
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
@@ -356,8 +357,7 @@ class GroupConsumer:
                 with self._leases.stopping.cancels() as scope:
                     if wait_for_token := self._kernel.access.wait_for_token:
                         await wait_for_token(inf)
-                    ttl = self._kernel.settings.sync.ttl
-                    session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
+                    session = await self._open_session()
                 if not scope.cancel_called:
                     await self._consume(session)
             except MicroosError as error:
@@ -368,6 +368,9 @@ class GroupConsumer:
                 with self._leases.stopping.cancels():
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
+
+    async def _open_session(self) -> NodeSession:
+        return await self._kernel.log.session(self._kernel.settings.sync.ttl, timeout=TIMEOUT)
 
     def stop(self) -> None:
         """Stop starting handlers, and release each partition as soon as it is idle."""
@@ -400,6 +403,7 @@ class GroupConsumer:
             unregister = session.on_lost(scope.cancel)
             try:
                 await self._join(session)
+                self.is_member = True
                 self.has_joined.set()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, core, session, nursery)
@@ -408,7 +412,7 @@ class GroupConsumer:
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
-                self.core = None
+                self.core, self.is_member = None, False
                 for each in self._groups.consumers:
                     each.notify()
                 unregister()
@@ -434,6 +438,7 @@ class GroupConsumer:
             platform_after,
             service,
             client_id,
+            self._clock.wall() if start == "latest" else 0.0,
         )
         joined = await self._submit(session, join)
         group = self._groups.machine.groups.get(name)
@@ -648,7 +653,7 @@ class GroupConsumer:
                 core.not_started(item.stored, self._clock.now())
                 self._changed.set()
             else:
-                now, reason = self._clock.now(), _shorten(str(error))
+                now, reason = self._clock.now(), shorten_error(str(error))
                 core.failed(item.stored, reason, now, permanent=self._is_permanent(error))
                 self._record_failure(item.stored, reason)
                 self._changed.set()  # The redelivery deadline may have changed.
@@ -783,7 +788,7 @@ class GroupConsumer:
     def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
         """Include an event's error in the next commit."""
         partition, topic = stored.key % PARTITIONS, decode_record(stored.record).topic
-        text, now = _shorten(error), self._clock.wall()
+        text, now = shorten_error(error), self._clock.wall()
         failures = self._failures.setdefault(partition, {})
         if stored.position in failures or len(failures) < limits.EVENT_ERRORS_PER_PARTITION:
             failures[stored.position] = FailedAttempt(
@@ -796,7 +801,7 @@ class GroupConsumer:
         self._kernel.runtime.observe("messages", diagnostic)
 
 
-def _shorten(error: str) -> str:
+def shorten_error(error: str) -> str:
     """Make an error valid UTF-8, and so short that a commit with many fits in a log entry."""
     return error.encode(errors="replace")[: limits.EVENT_STRING_LENGTH].decode(errors="ignore")
 

@@ -57,6 +57,11 @@ class DurableSubscription(msgspec.Struct, frozen=True):
     concurrency: int = limits.EVENTS_RUNNING
 
 
+def is_broker_topic(topic: str) -> bool:
+    """Return whether a topic, or all that a pattern matches, belongs in an `EventBroker`."""
+    return not (topic.startswith(PLATFORM_PREFIX) or topic.endswith(DEAD_LETTER_SUFFIX))
+
+
 def check_task_name(name: str) -> None:
     """Raise `ValueError` unless a task with this name can have a topic and a consumer group."""
     if (

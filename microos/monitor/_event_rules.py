@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from microos.event._delegated import GroupInfo
-from microos.event._events import LAG_MAX
+from microos.event._lag import LAG_MAX
 from microos.event._topic import TASK_PREFIX
 from microos.monitor._findings import Finding, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot

@@ -5,7 +5,7 @@
 The event store may be Redis, which shares no transactions with the Raft log. A leader that fails
 between the two steps therefore leaves its tasks scheduled, and the next one publishes them again.
 Workers discard the duplicates when they claim a task, and the event store discards those of a
-delayed event by its ID.
+delayed event by its ID. Kafka doesn't, so there a delayed event is published at least once.
 
 An event can also disappear before it is handled, usually because it expires while no worker is
 running. The scheduler looks for such tasks whenever a task's workers change, and periodically while
@@ -193,7 +193,10 @@ class TaskScheduler:
         batch = next(in_batches(due, lambda each: (encode(each),)), [])
         published: list[tuple[str, int, int]] = []
         postponed: list[tuple[str, float]] = []
-        parts, retry_at = [batch] if batch else [], self._clock.wall() + REJECTED_DELAY
+        # A broker's outage must not hold back the tasks, which don't depend on it.
+        external = {id for id, task in batch if task.is_event and self._is_in_broker(task)}
+        parts = [[each for each in batch if (each[0] in external) == x] for x in (True, False)]
+        parts, retry_at = [*filter(None, parts)], self._clock.wall() + REJECTED_DELAY
         while parts:
             part = parts.pop()
             names = dict.fromkeys(task.name for _, task in part)
@@ -215,6 +218,12 @@ class TaskScheduler:
                     postponed += ((id, retry_at) for id, _ in part[kept:])
                     parts += [part[:kept]] if kept else []
                 continue
+            except MicroosError as error:
+                if part[0][0] not in external:
+                    raise
+                self._warn("stalled", TasksStalled(str(error)))
+                postponed += ((id, self._clock.wall() + REJECTED_DELAY) for id, _ in part)
+                continue
             for (id, task), position in zip(part, positions, strict=True):
                 published.append((id, task.serial, position))
         for name in dict.fromkeys(task.name for _, task in batch if not task.is_event):
@@ -223,6 +232,9 @@ class TaskScheduler:
                 at = self._clock.now() + self._kernel.settings.monitor.consumer_delay
                 self._clock.call_at(at, partial(self._warn_if_unknown, name))
         return published, postponed
+
+    def _is_in_broker(self, task: TaskRecord) -> bool:
+        return self._events._writer.is_in_broker(task.name)
 
     def _warn_if_unknown(self, name: str) -> None:
         self._unclaimed.remove(name)

@@ -1,4 +1,4 @@
-"""Conformance tests for both event stores: the Raft log and Redis."""
+"""Conformance tests for all event backends: the Raft log, Redis and Kafka."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from inspect import isawaitable
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,11 @@ MANY = 2 * READ_COUNT + 50
 """Enough events to need several requests."""
 
 
+def is_partitioned(node: Node) -> bool:
+    """Return whether the backend is Kafka, which has no total order and doesn't deduplicate."""
+    return node.event._broker is not None
+
+
 async def conform(nodes: Sequence[Node]) -> None:
     """Publish on all nodes in turn, and compare what each of them reads."""
     first = nodes[0].event
@@ -52,9 +58,11 @@ async def conform(nodes: Sequence[Node]) -> None:
 
     events = await first.search(limit=100)
     assert [(event.id, event.value) for event in events] == [*zip(stored, range(8), strict=True)]
-    assert [event.position for event in events] == sorted({event.position for event in events})
-    assert begin < events[0].position
-    assert await first._store.end() == events[-1].position < 1 << 63
+    assert len({event.position for event in events if 0 < event.position < 1 << 63}) == 8
+    if not is_partitioned(nodes[0]):
+        assert [event.position for event in events] == sorted(event.position for event in events)
+        assert begin < events[0].position
+        assert await first._store.end() == events[-1].position
 
     await ignore_repeated_ids(nodes)
     events = await first.search(limit=100)
@@ -72,7 +80,8 @@ async def ignore_repeated_ids(nodes: Sequence[Node]) -> None:
     assert await nodes[0].event.topic("bill.paid", int).publish(12, id="a") == "a"
     ids = await topics[-1].publish_many([13, 14, 15, 16], ids=["b", "a", "", "b"])
     assert ids[:2] + ids[3:] == ["b", "a", "b"]
-    assert [e.value for e in await nodes[0].event.search("bill.**", limit=9)] == [10, 12, 13, 15]
+    stored = [*range(10, 17)] if is_partitioned(nodes[0]) else [10, 12, 13, 15]
+    assert [e.value for e in await nodes[0].event.search("bill.**", limit=9)] == stored
 
 
 async def search(node: Node, events: Sequence[Event[Any]]) -> None:
@@ -108,9 +117,11 @@ async def subscribe(node: Node, events: Sequence[Event[Any]]) -> None:
 
     async def read(count: int, **arguments: Any) -> list[Event[int]]:
         async with topic.subscribe(**arguments) as reader:
-            return [await anext(reader) for _ in range(count)]
+            found = [await anext(reader) for _ in range(count)]
+        return sorted(found, key=orders.index) if is_partitioned(node) else found
 
-    assert await read(6, after=orders[1].position) == orders[2:]
+    if not is_partitioned(node):
+        assert await read(6, after=orders[1].position) == orders[2:]
     since = orders[3].time
     later = [event for event in orders if event.time >= since]  # Node clocks differ.
     assert await read(len(later), since=since) == later
@@ -151,8 +162,10 @@ async def read_many(nodes: Sequence[Node]) -> None:
         async with node.event.topic("many", int).subscribe(since=0) as reader:
             assert [(await anext(reader)).value for _ in range(MANY)] == [*range(MANY)]
 
-        store = node.event._store
         assert [event.value for event in await node.event.search("rare", after=0)] == [1]
+        if is_partitioned(node):
+            continue
+        store = node.event._store
         every = await store.search(EventFilter(("many",)), limit=MANY)
         assert len({event.key % PARTITIONS for event in every.events[:20]}) > 8
         low = (1 << PARTITIONS // 2) - 1
@@ -269,6 +282,8 @@ async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
     ids = await topic.publish_many([1, 2, 3, 11, 12, 13], keys=list("abcabc"))
     await settle((0, 0, 3), (6, 3, 0))
     failing = await bob.failing("patient")
+    if is_partitioned(nodes[0]):
+        failing.sort(key=lambda each: each.value)
     letters = sorted(await bob.dead_letters("hasty"), key=lambda letter: letter.value)
     for found in (failing, letters):
         assert [(f.event_id, f.key, f.value) for f in found] == [
@@ -290,7 +305,10 @@ async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
 
     # A dead letter that fails again gets a new ID, which a repeated request doesn't affect.
     retries = [partial(events.retry_one, "hasty", letters[2].id) for events in (ann, bob)]
-    assert await concurrently(*retries) == [False, True]
+    if is_partitioned(nodes[0]):  # Concurrent retries might both be delivered.
+        assert [await retry() for retry in retries] == [True, False]
+    else:
+        assert await concurrently(*retries) == [False, True]
     await settle((0, 0, 2), (3, 1, 1))
     assert not await ann.skip("hasty", letters[2].id)
 
@@ -367,13 +385,24 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 @asynccontextmanager
 async def opened(url: str, *services: Service) -> AsyncIterator[tuple[Node, Node]]:
-    """Open a member and a client that use a Redis server."""
+    """Open a member and a client that use an external backend."""
     settings = Settings.local(event={"backend": url}, sync={"ttl": 2.0})
     async with microos.open(*services, settings=settings.replace(name="member")) as member:
         await member.wait_ready()
         client = settings.replace(name="client")
         async with microos.open(settings=client, seeds=[member.address], client=True) as other:
             yield member, other
+
+
+async def until(condition: Callable[..., Any], *arguments: Any, length: int = 0) -> None:
+    """Poll a function, which may be async, until its result is true or has the given length."""
+    with trio.fail_after(60):
+        while True:
+            result = condition(*arguments)
+            result = await result if isawaitable(result) else result
+            if len(result) == length if length else result:
+                return
+            await trio.sleep(0.02)
 
 
 @pytest.mark.srv
@@ -387,7 +416,20 @@ async def test_events_in_redis_conform(server: Server) -> None:
 @pytest.mark.slow
 async def test_failures_in_redis_can_be_resolved(server: Server) -> None:
     refunds = Refunds()
-    async with opened(server.url, refunds.service) as nodes:
+    async with opened(server.url.replace("redis", "valkey"), refunds.service) as nodes:
+        await resolve_failures(nodes, refunds)
+
+
+@pytest.mark.slow
+async def test_events_in_kafka_conform(kafka: str) -> None:
+    async with opened(kafka + "&partitions=1") as nodes:
+        await conform(nodes)
+
+
+@pytest.mark.slow
+async def test_failures_in_kafka_can_be_resolved(kafka: str) -> None:
+    refunds = Refunds()
+    async with opened(kafka, refunds.service) as nodes:
         await resolve_failures(nodes, refunds)
 
 
@@ -568,7 +610,10 @@ async def test_publishing_is_uncertain_if_the_response_is_missing() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_node_is_not_ready_before_its_subscribers_have_joined() -> None:
+async def test_node_is_not_ready_before_its_subscribers_have_joined(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.event._redis.RedisLog._probe", lambda _: None)  # It fails later.
     mailer = Service("mailer")
 
     @mailer.on("order.*", group="mail", durable=True)

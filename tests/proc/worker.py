@@ -34,7 +34,7 @@ import microos  # noqa: E402
 from microos._cli.daemon import _settings_from, parser  # noqa: E402
 from microos._security.keyring import parse_keys  # noqa: E402
 from microos.errors import MicroosError  # noqa: E402
-from microos.event._events import EventReader  # noqa: E402
+from microos.event._reader import EventReader  # noqa: E402
 from microos.ring.ring import seed_of, slot_of  # noqa: E402
 
 AGAIN = microos.remote("work.again", returns=tuple[str, int], idempotent=True)

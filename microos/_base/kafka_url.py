@@ -1,0 +1,85 @@
+"""Parses a Kafka URL. This module doesn't import the client library.
+
+kafka[s]://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION=VALUE&...]
+"""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import unquote
+
+import msgspec
+
+LEGAL_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,245}")
+"""Kafka allows 249 characters, of which the suffix of a dead letter topic takes four."""
+
+_DEFAULTS = {
+    "client.id": "microos",
+    "log_level": "0",  # librdkafka would write to stderr; its errors reach us as callbacks.
+    "reconnect.backoff.max.ms": "1000",
+    "socket.keepalive.enable": "true",
+    "socket.nagle.disable": "true",
+}
+
+_RESERVED = frozenset(
+    """
+    acks request.required.acks enable.idempotence transactional.id delivery.report.only.error
+    bootstrap.servers metadata.broker.list group.id group.instance.id group.protocol
+    partition.assignment.strategy enable.auto.commit auto.offset.reset enable.partition.eof
+    """.split()  # noqa: SIM905
+)
+"""The options on which the delivery guarantees depend."""
+
+
+class KafkaUrl(msgspec.Struct, frozen=True):
+    """The contents of a Kafka URL."""
+
+    options: dict[str, str]
+    """The librdkafka options, which may include passwords."""
+    prefix: str
+    """Precedes the names of all topics and consumer groups in Kafka."""
+    partitions: int
+    replicas: int
+    """`partitions` and `replicas` apply to new topics. -1 selects the broker's default."""
+
+
+def parse_url(url: str) -> KafkaUrl:
+    """Parse a Kafka URL.
+
+    Raises:
+        ValueError: If the URL is malformed. The message never quotes the URL.
+    """
+    scheme, _, rest = url.partition("://")
+    authority, _, query = rest.partition("?")
+    login, _, servers = authority.removesuffix("/").rpartition("@")
+    for server in servers.split(","):
+        found = re.fullmatch(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?", server)
+        if found is None or int(found[1] or 0) > 65535:
+            raise ValueError(
+                "expected a URL such as kafka://HOST:PORT,HOST:PORT, in which special characters "
+                "of the password are percent-encoded"
+            )
+    transport = "SSL" if scheme == "kafkas" else "PLAINTEXT"
+    options = {**_DEFAULTS, "bootstrap.servers": servers, "security.protocol": transport}
+    if login:
+        user, _, password = login.partition(":")
+        options["security.protocol"] = f"SASL_{transport}"
+        options |= {"sasl.username": unquote(user), "sasl.password": unquote(password)}
+    for pair in filter(None, query.split("&")):
+        name, has_value, value = pair.partition("=")
+        if not has_value:
+            raise ValueError("expected the URL's options in the form NAME=VALUE&NAME=VALUE")
+        if name.removeprefix("topic.") in _RESERVED:
+            raise ValueError(f"microos sets the option {name} itself; remove it from the URL")
+        options[name] = unquote(value)
+    if "sasl.username" in options and "sasl.mechanisms" not in options:
+        options.setdefault("sasl.mechanism", "PLAIN")
+    if scheme == "kafkas" and not options["security.protocol"].upper().endswith("SSL"):
+        raise ValueError("kafkas:// requires TLS; remove the option security.protocol")
+    prefix = options.pop("prefix", "")
+    if prefix and not LEGAL_TOPIC.fullmatch(prefix):
+        raise ValueError("prefix may contain only ASCII letters, digits, `.`, `_` and `-`")
+    counts = options.pop("partitions", "12"), options.pop("replicas", "-1")
+    if not all(re.fullmatch("-1|[1-9][0-9]{0,3}", count) for count in counts):
+        raise ValueError("partitions and replicas must be from 1 to 9999, or -1 for the default")
+    return KafkaUrl(options, prefix, *map(int, counts))

@@ -1,0 +1,12 @@
+"""Durable events on Apache Kafka, through librdkafka.
+
+| module | job |
+|---|---|
+| `records` | converts between our events and Kafka records with CloudEvents headers |
+| `cluster` | topics, offsets and errors |
+| `producer`, `reader`, `consumer` | publishing, searches and subscriptions, consumer groups |
+| `broker` | the `EventBroker` that `Events` uses |
+
+Only application topics move to Kafka. Tasks, platform events and the dead letters that operators
+resolve stay in the cluster's own log, because they depend on its total order and deduplication.
+"""

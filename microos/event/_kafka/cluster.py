@@ -1,0 +1,268 @@
+"""A node's access to a Kafka cluster: its clients, topics, committed offsets and errors.
+
+Apart from `run`, the methods block, and so run in worker threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, TypeVar
+
+import trio
+from confluent_kafka import (
+    Consumer,
+    ConsumerGroupTopicPartitions,
+    KafkaError,
+    KafkaException,
+    Producer,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.cimpl import NewTopic
+
+from microos._base import limits
+from microos._base.kafka_url import parse_url
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    MicroosError,
+    RejectedError,
+    SettingsError,
+    UnavailableError,
+)
+from microos.event._kafka.records import from_kafka
+from microos.event._record import StoredEvent
+from microos.event._topic import topic_matches
+
+# The other modules import the client library through this one.
+__all__ = ["Consumer", "KafkaError", "KafkaException", "Producer", "TopicPartition"]
+
+R = TypeVar("R")
+
+Partition = tuple[str, int]
+"""A topic, by our name for it, and a partition number."""
+
+TIMEOUT = 5.0
+"""Seconds to wait for a response from a broker."""
+
+PROBE_STEP = 0.5
+"""Seconds between a probe's checks for rejected credentials."""
+
+RECORD_MAX = 4 * limits.EVENT_MAX
+"""The size limit of the topics that we create. JSON and headers make a record exceed its event."""
+
+THREADS = 16
+"""The maximum number of concurrent searches and administrative requests from this node."""
+
+_CONSUMER_DEFAULTS = {
+    "session.timeout.ms": 10_000,
+    "heartbeat.interval.ms": 500,  # A consumer learns of a rebalance from its next heartbeat.
+    "queued.max.messages.kbytes": 16 * 1024,
+    "fetch.queue.backoff.ms": 20,
+    "fetch.wait.max.ms": 200,  # Resuming a partition waits for the fetch in flight.
+}
+
+_MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
+_TOO_LARGE = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE)
+_REJECTIONS = (
+    KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    KafkaError.GROUP_AUTHORIZATION_FAILED,
+    KafkaError.CLUSTER_AUTHORIZATION_FAILED,
+    KafkaError.TOPIC_EXCEPTION,
+    KafkaError.INVALID_RECORD,
+    KafkaError.INVALID_TIMESTAMP,
+    KafkaError.INVALID_CONFIG,
+    KafkaError.INVALID_PARTITIONS,
+    KafkaError.INVALID_REPLICATION_FACTOR,
+    KafkaError.INVALID_SESSION_TIMEOUT,
+    KafkaError.INCONSISTENT_GROUP_PROTOCOL,
+    KafkaError.OFFSET_METADATA_TOO_LARGE,
+    KafkaError.POLICY_VIOLATION,
+)
+
+
+class KafkaCluster:
+    """The Kafka cluster at `url`, as seen by the microos cluster with the given name."""
+
+    def __init__(self, url: str, name: str) -> None:
+        self.url = parse_url(url)
+        self.name = name
+        self._limiter = trio.CapacityLimiter(THREADS)
+        self._last_error: KafkaError | None = None
+
+    @cached_property
+    def _admin(self) -> AdminClient:
+        def on_error(error: KafkaError) -> None:
+            if error.code() != KafkaError._ALL_BROKERS_DOWN:  # It doesn't say why.
+                self._last_error = error
+
+        try:
+            return AdminClient({**self.url.options, "error_cb": on_error})
+        except KafkaException as error:
+            problem = self.describe(error.args[0])
+            raise SettingsError([f"event.backend: {problem}; correct the URL"]) from None
+
+    def close(self) -> None:
+        """Disconnect once the requests in progress have finished."""
+        vars(self).pop("_admin", None)
+
+    async def run(self, function: Callable[..., R], *arguments: Any) -> R:
+        """Call a blocking function in a worker thread, and translate its exceptions."""
+        try:
+            return await trio.to_thread.run_sync(
+                function, *arguments, abandon_on_cancel=True, limiter=self._limiter
+            )
+        except KafkaException as error:
+            raise self.translate(error.args[0]) from None
+
+    def translate(self, error: KafkaError) -> MicroosError:
+        """Return our exception for an error from a request that had no effect."""
+        problem = f"event.backend: {self.describe(error)}"
+        if error.code() in _TOO_LARGE:
+            return LimitError(f"{problem}; increase the topic's max.message.bytes in Kafka")
+        if error.code() in _REJECTIONS:
+            return RejectedError(f"{problem}; check Kafka's ACLs and configuration")
+        return UnavailableError(
+            f"{problem}; check that Kafka is running and that the address is correct",
+            reason="connection_lost",
+        )
+
+    def describe(self, error: KafkaError) -> str:
+        """Return an error's message, without any password that librdkafka may have quoted."""
+        text = error.str()
+        for name, value in self.url.options.items():
+            if value and any(word in name for word in ("password", "secret", "pem", "config")):
+                text = text.replace(value, "REDACTED")
+        return text.rstrip(".")
+
+    def probe(self, timeout: float = TIMEOUT / 2) -> None:
+        """Check that a broker responds, as `EngineMonitor.add` requires."""
+        for _ in range(max(1, round(timeout / PROBE_STEP))):
+            try:
+                self._admin.describe_cluster(request_timeout=timeout).result(PROBE_STEP)
+                self._admin.poll(0)
+                self._last_error = None
+                return
+            except (KafkaException, TimeoutError):
+                self._admin.poll(0)
+            error = self._last_error
+            # A broker that disconnects during the handshake may merely be restarting.
+            if (
+                error is not None
+                and error.code() in _MISCONFIGURED
+                and "Disconn" not in error.str()
+            ):
+                problem = f"{self.describe(error)}; check the credentials and TLS options"
+                raise SettingsError([f"event.backend: {problem}"])
+        raise UnavailableError(self.describe(self._last_error or KafkaError(KafkaError._TIMED_OUT)))
+
+    # Topics.
+
+    def create(self, topic: str) -> None:
+        """Create a topic unless it exists, in which case we need no permission to create it."""
+        name, url = self.url.prefix + topic, self.url
+        if self._admin.list_topics(timeout=TIMEOUT).topics.get(name) is not None:
+            return
+        config = {"max.message.bytes": str(RECORD_MAX)}
+        new = NewTopic(name, url.partitions, url.replicas, config=config)
+        try:
+            self._admin.create_topics([new], request_timeout=TIMEOUT)[name].result()
+        except KafkaException as error:
+            code, text = error.args[0].code(), error.args[0].str()
+            if code != KafkaError.TOPIC_ALREADY_EXISTS:
+                raise KafkaException(KafkaError(code, f"cannot create {name!r}: {text}")) from None
+
+    def partitions(self, patterns: Sequence[str]) -> list[Partition]:
+        """Return the partitions of the existing topics that match any pattern."""
+        prefix, found = self.url.prefix, list[Partition]()
+        for name, metadata in self._admin.list_topics(timeout=TIMEOUT).topics.items():
+            topic = name.removeprefix(prefix)
+            is_ours = name.startswith(prefix) and not name.startswith("_")  # Kafka's own topics.
+            if is_ours and any(topic_matches(pattern, topic) for pattern in patterns):
+                found += ((topic, number) for number in metadata.partitions)
+        return sorted(found)
+
+    def at(self, partition: Partition, offset: int = -1001, metadata: str = "") -> TopicPartition:
+        """Return the client library's name for a partition, or for an offset in it."""
+        topic, number = partition
+        return TopicPartition(self.url.prefix + topic, number, offset, *[metadata] * bool(metadata))
+
+    def partition_of(self, found: TopicPartition) -> Partition:
+        return found.topic.removeprefix(self.url.prefix), found.partition
+
+    def event_of(self, message: Any, hint: Any = Any) -> StoredEvent:
+        return from_kafka(message, message.topic().removeprefix(self.url.prefix), self.name, hint)
+
+    # Offsets.
+
+    def offsets(self, partitions: Iterable[Partition], since: float | None) -> dict[Partition, int]:
+        """Return each partition's first offset from a Unix time on, or its end for None."""
+        spec: Any = OffsetSpec.latest() if since is None else OffsetSpec.earliest()  # type: ignore[no-untyped-call]
+        if since:
+            spec = OffsetSpec.for_timestamp(int(min(since * 1000, 1 << 62)))
+        requests = {self.at(partition): spec for partition in partitions}
+        if not requests:
+            return {}
+        # Read the ends first, so that a record that arrives in between isn't skipped.
+        ends = self.offsets(map(self.partition_of, requests), None) if since else {}
+        futures = self._admin.list_offsets(requests, request_timeout=TIMEOUT)
+        found = {
+            self.partition_of(each): future.result().offset for each, future in futures.items()
+        }
+        return {each: offset if offset >= 0 else ends[each] for each, offset in found.items()}
+
+    def committed(self, group: str) -> dict[Partition, TopicPartition]:
+        """Return a group's committed offsets, with their metadata."""
+        request = ConsumerGroupTopicPartitions(self.url.prefix + group)
+        futures = self._admin.list_consumer_group_offsets([request], request_timeout=TIMEOUT)
+        found = futures[request.group_id].result().topic_partitions
+        return {self.partition_of(each): each for each in found if each.offset >= 0}
+
+    def delete_group(self, group: str) -> None:
+        """Delete a group's offsets, if it has any."""
+        name = self.url.prefix + group
+        try:
+            self._admin.delete_consumer_groups([name], request_timeout=TIMEOUT)[name].result()
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError.NON_EMPTY_GROUP:
+                raise ConflictError(
+                    f"consumer group {group!r} still has consumers; stop them before deleting the "
+                    "group",
+                    reason="exists",
+                ) from None
+            if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
+                raise
+
+    # Consumers.
+
+    def consumer_options(self, group: str) -> dict[str, Any]:
+        """Return the options for a consumer that commits explicitly, if at all."""
+        return {
+            **_CONSUMER_DEFAULTS,
+            **self.url.options,
+            "group.id": self.url.prefix + group,
+            "enable.auto.commit": False,
+            "auto.offset.reset": "earliest",
+            "enable.partition.eof": True,
+            # These assignors are eager. With the cooperative one, a commit that races with a
+            # rebalance costs the consumer all of its partitions (librdkafka issue 4059).
+            "partition.assignment.strategy": "range,roundrobin",
+        }
+
+    @contextmanager
+    def reading(self, offsets: dict[Partition, int]) -> Iterator[Consumer]:
+        """Open a consumer that reads from the given offsets without joining a group."""
+        consumer = Consumer(self.consumer_options("microos.reader") | {"fetch.wait.max.ms": 50})
+        try:
+            consumer.assign([self.at(each, offset) for each, offset in offsets.items()])
+            yield consumer
+        finally:
+            consumer.close()
+
+
+def poll(consumer: Consumer, timeout: float) -> list[Any]:
+    """Return the records that have arrived. `consume` alone would wait for a full batch."""
+    first = consumer.poll(timeout)
+    return [] if first is None else [first, *consumer.consume(limits.EVENTS_PENDING, 0)]

@@ -1,0 +1,485 @@
+"""The consumer that runs one durable handler in a Kafka consumer group.
+
+    polling thread                       node's thread
+      poll ── records ─────────────────▶ core ─▶ handler
+      commit, pause, resume ◀─ orders ── core
+
+Handlers never run in the polling thread, so they can't make it miss `max.poll.interval.ms`. Only a
+rebalance waits for them: the revocation callback returns once the running handlers have exited and
+their progress is committed, so that two consumers never run the same key. The poll interval is
+therefore derived from the handler's timeout.
+
+Group membership is a lease. If Kafka evicts this consumer, or if the polling thread makes no round
+within the session timeout, because the process was paused or a commit hangs, the handlers are
+cancelled and the consumer rejoins.
+
+The handler also has an ordinary `GroupConsumer`, its *twin*. That one registers the group with the
+cluster, and delivers whatever is in the cluster's own log: platform events, dead letters, and
+events from before the move to Kafka. Failing events are reported to the same state machine, so that
+operators list, retry and skip them in the usual way.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.types import SessionId
+from microos._cluster.consensus.session import NodeSession
+from microos.errors import MicroosError, UnavailableError
+from microos.event._consumer import DeadLetter
+from microos.event._group_machine import (
+    BrokerFailure,
+    FailedAttempt,
+    GroupMachine,
+    PartitionProgress,
+    ReportFailures,
+)
+from microos.event._kafka.cluster import (
+    Consumer,
+    KafkaCluster,
+    KafkaError,
+    KafkaException,
+    Partition,
+    TopicPartition,
+)
+from microos.event._kafka.progress import PushedConsumerCore, from_commit, to_commit
+from microos.event._kafka.reader import DISCOVERY_INTERVAL
+from microos.event._kafka.records import base_position
+from microos.event._record import StoredEvent, decode_record
+from microos.event._subscriber import (
+    COMMIT_INTERVAL,
+    RETRY_DELAY,
+    TIMEOUT,
+    GroupConsumer,
+    shorten_error,
+)
+from microos.event._topic import is_broker_topic, require_read
+
+BACKLOG_MAX = 1024
+"""The number of a partition's events in memory at which the consumer stops fetching more."""
+
+PAUSE_AFTER = 0.5
+"""Seconds for which a full partition holds up polling before it is paused.
+
+Pausing discards what librdkafka has prefetched, so it is too expensive for routine backpressure.
+"""
+
+POLL_INTERVAL_MARGIN = 300.0
+"""Seconds by which `max.poll.interval.ms` exceeds the handler's timeout."""
+
+_Batch = dict[Partition, tuple[list[StoredEvent], int]]
+"""For each partition, its new events and the position up to which it has been read."""
+
+
+class _Orders(msgspec.Struct):
+    """What the polling thread must do next."""
+
+    commits: list[TopicPartition] = []
+    topics: list[str] = []
+    paused: set[Partition] = set()
+    may_poll: bool = True
+    has_partitions: bool = False
+    must_leave: bool = False
+
+
+class _MembershipLostError(Exception):
+    """The consumer can no longer be sure that it owns its partitions."""
+
+
+class KafkaConsumer(GroupConsumer):
+    """Runs a durable handler on the events in Kafka."""
+
+    def __init__(self, twin: GroupConsumer, cluster: KafkaCluster) -> None:
+        super().__init__(twin._groups, twin.declared, twin._subscriber)
+        self.cluster = cluster
+        self._twin = twin
+        self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
+        self._errors: dict[int, FailedAttempt] = {}
+        """The errors that await the next commit, by position."""
+        self._unreported: dict[int, BrokerFailure | None] = {}
+        """The news for the group state machine, by position. None means that it was handled."""
+        self._has_news = trio.Event()
+
+    def stall(self) -> None:
+        """Do nothing, because Kafka's events don't depend on the cluster's log."""
+
+    async def _open_session(self) -> NodeSession:
+        while not self._twin.is_member:  # The cluster decides who may use the group's name.
+            if self._twin.has_joined.is_set() and self._twin.core is None:
+                self.has_joined.set()  # The twin has reported its rejection.
+            await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL / 5)
+        for topic in self._patterns:
+            if "*" not in topic:
+                await self.cluster.run(self.cluster.create, topic)
+        options = self.cluster.consumer_options(self.declared.group)
+        ttl = (int(options["session.timeout.ms"]) - int(options["heartbeat.interval.ms"])) / 1000
+        return NodeSession(SessionId(0), ttl, self._clock.now() + ttl, self._clock.now)
+
+    async def _consume(self, session: NodeSession) -> None:
+        require_read(self._kernel.access, self.declared.patterns)
+        declared, self._queued, self._errors = self.declared, set(), {}
+        group = self._groups.machine.groups.get(declared.group)
+        if group is None:
+            raise UnavailableError("the consumer has left its group")
+        core = self.core = PushedConsumerCore(
+            attempts=declared.attempts,
+            ordered=declared.ordered,
+            parallel=declared.concurrency,
+            may_isolate=self._may_isolate,
+        )
+        self.has_joined.set()  # The group's start is fixed, so it can't miss an event any more.
+        try:
+            async with trio.open_nursery() as nursery:
+                session.on_lost(nursery.cancel_scope.cancel)
+                member = _Membership(self, core, session, nursery, group.since)
+                nursery.start_soon(self._discover, member)
+                nursery.start_soon(self._report)
+                nursery.start_soon(self._wake, core, session, nursery)
+                poller = _Poller(self.cluster, member, self._subscriber.value_type)
+                poller.start(declared.group, self._subscriber.timeout)
+                await poller.has_exited.wait()
+                session.end("revoked")
+        finally:
+            session.end("revoked")
+            self.core = None
+        await poller.has_exited.wait()
+        if poller.error is not None:
+            raise poller.error
+
+    async def _wake(
+        self, core: PushedConsumerCore, session: NodeSession, nursery: trio.Nursery
+    ) -> None:
+        """Start the redeliveries that are due, and notice when the session expires."""
+        while not session.lost:
+            self._changed = trio.Event()
+            if has_changed := not self._is_assigned:
+                self._is_assigned = True
+                failures = self._groups.machine.failures.get(self.declared.group)
+                if failures is not None:
+                    self._interventions = failures.interventions
+            self._dispatch(core, session, nursery, self._interventions if has_changed else None)
+            with self._clock.timeout_at(min(core.deadline, session.deadline)):
+                await self._changed.wait()
+
+    async def _discover(self, member: _Membership) -> None:
+        """Keep the subscription up to date. Kafka's own patterns can't exclude dead letters."""
+        member.topics = sorted(self._patterns)
+        if not any("*" in pattern for pattern in self._patterns):
+            return
+        member.topics = []
+        while True:
+            with suppress(MicroosError):
+                found = await self.cluster.run(self.cluster.partitions, self._patterns)
+                member.topics = sorted({topic for topic, _ in found})
+            await self._clock.sleep_until(self._clock.now() + DISCOVERY_INTERVAL)
+
+    # Failures.
+
+    def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
+        topic, text = decode_record(stored.record).topic, shorten_error(error)
+        failure = FailedAttempt(stored.position, 0, topic, text, self._clock.wall(), is_final)
+        self._errors[stored.position] = failure
+
+    def note_progress(self, progress: PartitionProgress, base: int) -> None:
+        """Queue the changes to the group's failing events that a partition's progress implies."""
+        failures = self._groups.machine.failures.get(self.declared.group)
+        known = [*self._errors, *self._unreported, *(failures.in_broker if failures else ())]
+        if positions := [each for each in known if base <= each <= progress.position]:
+            pending = {each.position: each for each in progress.pending}
+            for position in positions:
+                error = self._errors.pop(position, None)
+                if position not in pending:
+                    self._unreported[position] = None
+                elif error is not None:
+                    attempts = pending[position].attempts - pending[position].is_running
+                    self._unreported[position] = BrokerFailure(error, max(1, attempts))
+            if self._unreported:
+                self._has_news.set()
+
+    async def _report(self) -> None:
+        while True:
+            await self._has_news.wait()
+            self._has_news = trio.Event()
+            while self._unreported:
+                news = dict([*self._unreported.items()][: limits.EVENT_BATCH_SIZE // 4])
+                failing = tuple(filter(None, news.values()))
+                handled = tuple(position for position, each in news.items() if each is None)
+                if await self._execute(ReportFailures(self.declared.group, failing, handled)):
+                    for position, each in news.items():
+                        if self._unreported[position] is each:
+                            del self._unreported[position]
+            await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL)
+
+    async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
+        """Also have the dead letter listed, before the event's offset can be committed."""
+        if not await super()._store_dead_letter(letter, session):
+            return False
+        position = letter.stored.position
+        letters = tuple(each for each in self._dead_letters if each.original == position)
+        self._dead_letters[:] = [each for each in self._dead_letters if each not in letters]
+        while not await self._execute(ReportFailures(self.declared.group, (), (), letters)):
+            if self._must_leave:
+                return False
+        return True
+
+    async def _execute(self, report: ReportFailures) -> bool:
+        """Commit a report, or wait a moment and return False."""
+        with suppress(MicroosError):
+            await self._kernel.log.execute(GroupMachine, report, timeout=TIMEOUT)
+            return True
+        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        return False
+
+
+class _Membership:
+    """The node's side of one membership in a group. The polling thread calls its methods."""
+
+    def __init__(
+        self,
+        consumer: KafkaConsumer,
+        core: PushedConsumerCore,
+        session: NodeSession,
+        nursery: trio.Nursery,
+        since: float,
+    ) -> None:
+        self._consumer = consumer
+        self._clock = consumer._clock
+        self._core = core
+        self._session = session
+        self._dispatch = partial(consumer._dispatch, core, session, nursery)
+        self.since = since
+        """The Unix time at which the group starts in a partition without a committed offset."""
+        self.topics: list[str] = []
+        self._partitions: list[Partition] = []
+        """The assigned partitions. The core knows each one by its index."""
+        self._numbers: dict[Partition, int] = {}
+        self._paused: set[Partition] = set()
+        self._full_since = inf
+        self._commit_at = 0.0
+
+    async def assign(self, assigned: dict[Partition, tuple[PartitionProgress, int]]) -> None:
+        """Take over partitions, given each one's progress and the position of its last event."""
+        self._partitions, self._paused = list(assigned), set()
+        self._numbers = {partition: number for number, partition in enumerate(assigned)}
+        for number, (progress, end) in enumerate(assigned.values()):
+            self._core.assign(msgspec.structs.replace(progress, partition=number), end)
+
+    async def exchange(self, batch: _Batch, is_revoked: bool) -> _Orders:
+        """Accept new events and return the next orders, once the last ones are carried out."""
+        core, consumer, now = self._core, self._consumer, self._clock.now()
+        await self.keep_alive()
+        core.committed()
+        for partition, (events, until) in batch.items():
+            if partition in self._numbers:
+                core.push(self._numbers[partition], events, until)
+        must_leave = consumer._must_leave
+        if is_revoked or must_leave:
+            for number in core.partitions:
+                core.revoke(number)
+        self._dispatch()
+        orders = _Orders([], self.topics, must_leave=must_leave)
+        if is_revoked or must_leave or self._is_full():
+            with self._clock.timeout_at(now + COMMIT_INTERVAL):
+                while core.partitions and not core.is_urgent:
+                    await consumer._progressed.park()
+                    if not (is_revoked or must_leave or self._is_full()):
+                        break
+            await self.keep_alive()
+            orders.may_poll = not self._is_full()
+        if core.is_urgent or (now >= self._commit_at and (core.has_progress or consumer._errors)):
+            self._commit_at = now + COMMIT_INTERVAL
+            for progress in core.prepare_commit(consumer._queued.copy()):
+                partition = self._partitions[progress.partition]
+                base = base_position(*partition)
+                orders.commits.append(consumer.cluster.at(partition, *to_commit(progress, base)))
+                consumer.note_progress(progress, base)
+        orders.paused, orders.has_partitions = self._paused.copy(), bool(core.partitions)
+        return orders
+
+    async def keep_alive(self) -> None:
+        """Renew the session, or raise if it has been lost."""
+        if self._session.lost:
+            raise _MembershipLostError
+        self._session.renew(self._clock.now() + self._session.ttl)
+
+    async def end(self) -> None:
+        """Cancel the handlers."""
+        self._session.end("revoked")
+
+    async def report(self, problem: str) -> None:
+        self._consumer._report_failure("", problem)
+
+    def _is_full(self) -> bool:
+        """Return whether polling must wait, and pause the partitions that stay full."""
+        core, now = self._core, self._clock.now()
+        limit = BACKLOG_MAX if core.size < limits.EVENTS_PENDING_BYTES else 0
+        if core.size < limits.EVENTS_PENDING_BYTES // 2:
+            self._paused = {
+                each for each in self._paused if core.backlog(self._numbers[each]) > limit // 2
+            }
+        full = {each for each, number in self._numbers.items() if core.backlog(number) >= limit}
+        self._full_since = min(self._full_since, now) if full - self._paused else inf
+        if now >= self._full_since + PAUSE_AFTER:
+            self._paused |= full
+        return not full <= self._paused
+
+
+class _Poller:
+    """The thread that owns a librdkafka consumer, which must not be used concurrently."""
+
+    def __init__(self, cluster: KafkaCluster, member: _Membership, hint: Any) -> None:
+        self._cluster = cluster
+        self._member = member
+        self._hint = hint
+        self._token = trio.lowlevel.current_trio_token()
+        self._paused: set[Partition] = set()
+        self._revocations = 0
+        self._is_lost = False
+        self._problem = ""
+        self.has_exited = trio.Event()
+        self.error: MicroosError | None = None
+
+    def start(self, group: str, handler_timeout: float) -> None:
+        interval = int(min(handler_timeout + POLL_INTERVAL_MARGIN, 86_400) * 1000)
+        options = {"max.poll.interval.ms": interval, **self._cluster.consumer_options(group)}
+        threading.Thread(None, self._run, f"microos-kafka-{group}", (options,), daemon=True).start()
+
+    def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return trio.from_thread.run(method, *arguments, trio_token=self._token)
+        except (trio.RunFinishedError, trio.Cancelled):
+            raise _MembershipLostError from None
+
+    def _run(self, options: dict[str, Any]) -> None:
+        consumer = None
+        try:
+            consumer = Consumer(options)
+            self._poll(consumer)
+        except KafkaException as error:
+            self.error = self._cluster.translate(error.args[0])
+        except _MembershipLostError:
+            self.error = UnavailableError("the consumer has lost its partitions")
+        finally:
+            self._is_lost = True
+            with suppress(_MembershipLostError):
+                self._call(self._member.end)
+            if consumer is not None:
+                with suppress(KafkaException):
+                    consumer.close()
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self.has_exited.set)
+
+    def _poll(self, consumer: Consumer) -> None:
+        topics: list[str] = []
+        batch: _Batch = {}
+        while True:
+            orders = self._exchange(consumer, batch, is_revoked=False)
+            if orders.must_leave and not orders.has_partitions:
+                return
+            if orders.topics != topics and orders.topics and not orders.must_leave:
+                topics = orders.topics
+                consumer.subscribe(
+                    [self._cluster.url.prefix + topic for topic in topics],
+                    on_assign=self._on_assign,
+                    on_revoke=self._on_revoke,
+                    on_lost=self._on_lost,
+                )
+            may_poll = orders.may_poll or orders.must_leave
+            batch = (
+                self._receive(consumer, 0 if orders.must_leave else COMMIT_INTERVAL)
+                if may_poll
+                else {}
+            )
+
+    def _receive(self, consumer: Consumer, timeout: float) -> _Batch:
+        batch = _Batch()
+        messages = [first] if (first := consumer.poll(timeout)) is not None else []
+        if messages:
+            revocations = self._revocations
+            messages += consumer.consume(limits.EVENTS_PENDING, 0)
+            if revocations != self._revocations:
+                # The records belong to the previous assignment, and their next owner rereads them.
+                return batch
+        for message in messages:
+            error = message.error()
+            if error is None or error.code() == KafkaError._PARTITION_EOF:
+                topic = message.topic().removeprefix(self._cluster.url.prefix)
+                partition = topic, message.partition()
+                events = batch[partition][0] if partition in batch else []
+                if error is None:
+                    events.append(self._cluster.event_of(message, self._hint))
+                # The end of a partition may follow offsets without events, such as commit markers.
+                until = base_position(*partition) + message.offset() - (error is not None)
+                batch[partition] = events, until
+            elif error.fatal():
+                raise KafkaException(error)
+            elif self._problem != (problem := self._cluster.describe(error)):
+                self._problem = problem
+                self._call(self._member.report, f"event.backend: {problem}")
+        return batch
+
+    def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _Orders:
+        orders: _Orders = self._call(self._member.exchange, batch, is_revoked)
+        self._commit(consumer, orders.commits)
+        self._pause(consumer, orders.paused)
+        return orders
+
+    def _commit(self, consumer: Consumer, offsets: list[TopicPartition]) -> None:
+        """Commit offsets. A failure ends the membership, because Kafka may have moved on."""
+        for each in consumer.commit(offsets=offsets, asynchronous=False) if offsets else ():
+            if each.error is not None:
+                raise KafkaException(each.error)
+
+    def _pause(self, consumer: Consumer, paused: set[Partition]) -> None:
+        if paused != self._paused:
+            consumer.pause([self._cluster.at(each) for each in paused - self._paused])
+            consumer.resume([self._cluster.at(each) for each in self._paused - paused])
+            self._paused = paused
+
+    # Rebalancing. librdkafka calls these methods while it is being polled.
+
+    def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        if self._is_lost or not partitions:
+            return
+        cluster, assigned, claims = self._cluster, {}, []
+        committed = {cluster.partition_of(p): p for p in consumer.committed(partitions, TIMEOUT)}
+        if error := next((each.error for each in committed.values() if each.error), None):
+            raise KafkaException(error)
+        ends = cluster.offsets(committed, None)
+        new = [each for each, found in committed.items() if found.offset < 0]
+        starts = cluster.offsets(new, self._member.since)
+        for partition, found in committed.items():
+            base = base_position(*partition)
+            progress = from_commit(starts.get(partition, found.offset), found.metadata, base)
+            if partition not in starts and progress.position >= base + ends[partition]:
+                # Kafka has lost events or the topic was recreated, so offsets are being reused.
+                progress = from_commit(cluster.offsets([partition], 0)[partition], None, base)
+            crashes = min(2, progress.crashes + (not progress.releases))
+            progress = msgspec.structs.replace(progress, crashes=crashes, releases=False)
+            assigned[partition] = progress, base + ends[partition] - 1
+            claims.append(cluster.at(partition, *to_commit(progress, base)))
+        # Mark the partitions as owned first, so that even an immediate crash is noticed.
+        self._commit(consumer, claims)
+        consumer.assign(
+            [TopicPartition(each.topic, each.partition, each.offset) for each in claims]
+        )
+        self._call(self._member.assign, assigned)
+
+    def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._revocations += 1
+        while not self._is_lost and self._exchange(consumer, {}, is_revoked=True).has_partitions:
+            pass
+        self._pause(consumer, set())  # librdkafka would remember it for the next assignment.
+
+    def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        if not self._is_lost:
+            raise _MembershipLostError

@@ -1,0 +1,105 @@
+"""The consumer core for Kafka's partitions, and its progress in the form of committed offsets.
+
+    offset:    0  1  2  3  4  5  6         committed offset: 2
+    handled:   ✓  ✓  ·  ✓  ·  ✓            metadata: read up to 5; 2 and 4 are pending
+
+The committed offset is contiguous, so any Kafka tool or consumer can rely on it. The commit's
+metadata holds the rest of a `PartitionProgress`, which lets the partition's next owner skip what
+has been handled, continue counting attempts, and tell whether its predecessor crashed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from base64 import b85decode, b85encode
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from microos._base.codec import DECODE_ERRORS, encode
+from microos.event._consumer import ConsumerCore
+from microos.event._group_machine import PartitionProgress, UnackedEvent
+from microos.event._record import StoredEvent
+
+MARK = "microos1:"
+
+METADATA_MAX = 4000
+"""Brokers reject more than `offset.metadata.max.bytes`, which is 4,096 by default."""
+
+
+class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
+    """A `PartitionProgress` whose positions are relative to the committed offset."""
+
+    position: int
+    crashes: int
+    is_released: bool
+    pending: list[UnackedEvent]
+
+
+def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
+    """Return the offset and the metadata to commit for a partition with a base position."""
+    pending, position = sorted(progress.pending, key=lambda each: each.position), progress.position
+    first = pending[0].position if pending else position + 1
+    while True:
+        relative = [
+            UnackedEvent(each.position - first, each.attempts, each.is_running, each.crashes)
+            for each in pending
+        ]
+        metadata = _OffsetMetadata(position - first, progress.crashes, progress.releases, relative)
+        text = MARK + b85encode(zlib.compress(encode(metadata), 1)).decode()
+        if len(text) <= METADATA_MAX:
+            return first - base, text
+        # Treat the later events as unread, at the price of redelivering some.
+        pending, position = pending[: len(pending) // 2], pending[len(pending) // 2].position - 1
+
+
+def from_commit(offset: int, text: str | None, base: int, number: int = 0) -> PartitionProgress:
+    """Reverse `to_commit`. An offset that another consumer or a tool committed stands alone."""
+    first = base + offset
+    if text and text.startswith(MARK):
+        with suppress(*DECODE_ERRORS, ValueError, zlib.error):
+            data = zlib.decompress(b85decode(text.removeprefix(MARK)))
+            found = msgspec.msgpack.decode(data, type=_OffsetMetadata)
+            pending = tuple(
+                msgspec.structs.replace(each, position=first + each.position)
+                for each in found.pending
+            )
+            position = first + found.position
+            return PartitionProgress(number, position, pending, found.crashes, found.is_released)
+    return PartitionProgress(number, first - 1, releases=True)
+
+
+class PushedConsumerCore(ConsumerCore):
+    """A core that accepts every event it is given, because Kafka can't reread a single key.
+
+    Its driver bounds the memory instead, by pausing partitions.
+    """
+
+    _partition_count = 1 << 32
+
+    def push(self, number: int, events: Sequence[StoredEvent], until: int) -> None:
+        """Accept all of a partition's events up to a position."""
+        partition = self._partitions.get(number)
+        if partition is None or partition.is_revoked:
+            return
+        for each in events:
+            if each.position > partition.position or each.position in partition.inherited:
+                self._accept(
+                    partition, StoredEvent(each.position, each.key << 32 | number, each.record)
+                )
+        partition.has_progress |= until > partition.position
+        self._advance(partition, until)
+
+    def backlog(self, number: int) -> int:
+        """Return how many of a partition's events are in memory."""
+        partition = self._partitions.get(number)
+        return 0 if partition is None else len(partition.pending)
+
+    @property
+    def size(self) -> int:
+        """The size in bytes of all events in memory."""
+        return self._bytes
+
+    def _evict_successors(self, *_: object) -> None:  # type: ignore[override]
+        pass

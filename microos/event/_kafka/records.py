@@ -1,0 +1,231 @@
+"""Converts between our events and Kafka records in the binary content mode of CloudEvents.
+
+A value travels as ordinary JSON, or as it is if it consists of bytes. JSON can't express everything
+that MessagePack can, such as the type of an untyped timestamp. In that case the `microos_value`
+header also carries the exact value, which we use only if the record's value is still the one that
+we wrote, because stream processors tend to keep the headers of the records that they transform.
+
+Records come from any producer, so reading one never fails: whatever exceeds our limits is
+truncated, except that an oversized value is replaced by one that no handler can decode.
+
+Sources: CloudEvents 1.0.2 and its Kafka protocol binding; W3C Trace Context.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from itertools import islice
+from typing import Any
+from urllib.parse import quote, unquote
+from zlib import crc32
+
+import msgspec
+
+from microos._base import limits
+from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode, encode_in_order
+from microos._base.hashing import xxh3
+from microos._telemetry.trace_context import (
+    extract_parent,
+    format_traceparent,
+    pack_headers,
+    unpack_headers,
+)
+from microos._values.tags import MARKER, UNSET, is_tag
+from microos.event._record import (
+    BROKER_POSITIONS,
+    FAILED_GROUP,
+    FAILED_ID,
+    EventRecord,
+    StoredEvent,
+    key_hash,
+    media_type,
+    original_id,
+)
+
+JSON, BINARY = "application/json", "application/octet-stream"
+STRUCTURED = "application/cloudevents+json"
+
+EXACT_VALUE = "microos_value"
+"""The header that marks a value as encoded by microos: a checksum, then perhaps the exact value."""
+
+ESCAPE = "microos_meta_"
+"""Precedes the name of a metadata entry that could be mistaken for one of our headers."""
+
+_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+_RESERVED_PREFIXES = ("ce_", "microos_", "content-type", *_TRACE_HEADERS)
+_REDELIVERY = (FAILED_GROUP, FAILED_ID)
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MICROSECOND = timedelta(microseconds=1)
+_TIME_MAX = (1 << 57) - 1
+
+
+@lru_cache(limits.TOPIC_CACHE_SIZE)
+def base_position(topic: str, partition: int) -> int:
+    """Return the position of a partition's offset 0.
+
+    Kafka has no order across partitions, so each one gets a pseudorandom range of positions. They
+    are the same on all nodes, increase within a partition, and practically never collide.
+    """
+    return BROKER_POSITIONS + (xxh3(f"{topic}/{partition}".encode()) >> 3) + 1
+
+
+@lru_cache(limits.TOPIC_CACHE_SIZE)
+def _source(cluster: str, origin: str) -> str:
+    return quote(f"/{cluster}/{origin}")
+
+
+def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, Any]]]:
+    """Return the value and the headers of an event's Kafka record."""
+    value, content_type = record.data, record.content_type
+    headers: list[tuple[str, Any]] = [
+        ("ce_specversion", "1.0"),
+        ("ce_id", original_id(record) or record.id),
+        ("ce_source", _source(cluster, record.origin)),
+        ("ce_type", record.topic),
+        ("ce_time", msgspec.json.encode(_EPOCH + record.time * _MICROSECOND)[1:-1]),
+    ]
+    if not content_type:
+        value, content_type, is_exact = _render(record.data)
+        exact = b"" if is_exact else b64encode(record.data)
+        headers.append((EXACT_VALUE, b"%08x%b" % (crc32(value), exact)))
+    headers.append(("content-type", content_type))
+    if span := record.span:
+        flags = span[24] if span[24:] else 0
+        parent = format_traceparent(span[:16], int.from_bytes(span[16:24]), flags)
+        headers.append(("traceparent", parent))
+        if span[25:]:
+            headers += unpack_headers(span[25:]).items()
+    for name, text in record.metadata.items():
+        headers.append((ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name, text))
+    return value, headers
+
+
+def _render(packed: bytes) -> tuple[bytes, str, bool]:
+    """Return a value for other consumers, its media type, and whether `_pack` can restore it."""
+    try:
+        plain = msgspec.msgpack.decode(packed)
+        if type(plain) is bytes:
+            return plain, BINARY, True
+        value = msgspec.json.encode(_without_tags(plain) if MARKER in packed else plain)
+        return value, JSON, _pack(value, JSON) == packed
+    except (*DECODE_ERRORS, *ENCODE_ERRORS):
+        return packed, "application/vnd.msgpack", False
+
+
+def _pack(value: bytes, content_type: str) -> bytes:
+    return encode_in_order(msgspec.json.decode(value) if content_type == JSON else value)
+
+
+def _without_tags(plain: Any) -> Any:
+    if is_tag(plain):
+        return _without_tags(*plain.values())
+    if type(plain) is dict:
+        return {key: _without_tags(item) for key, item in plain.items() if key != UNSET}
+    return [_without_tags(item) for item in plain] if type(plain) is list else plain
+
+
+def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> StoredEvent:
+    """Return the event in a Kafka record.
+
+    Args:
+        hint: The type that the reader expects, which decides how to read a value of unknown type.
+    """
+    try:
+        headers = {name: _text(text) for name, text in message.headers() or ()}
+    except (UnicodeDecodeError, SystemError):  # The client library can't decode a header's name.
+        headers = {}
+    data, content_type = message.value(), headers.pop("content-type", "")
+    if content_type != JSON and media_type(content_type) == STRUCTURED:
+        data, content_type = _unwrap(data, headers)
+    exact = headers.pop(EXACT_VALUE, "")
+    if data is None:
+        data, content_type = b"null", JSON
+    elif exact and exact[:8] == f"{crc32(data):08x}":
+        with suppress(*DECODE_ERRORS, *ENCODE_ERRORS, ValueError):
+            data, content_type = b64decode(exact[8:]) or _pack(data, content_type), ""
+    elif not content_type:
+        content_type = _guess_type(data, hint)
+    if len(data) > limits.EVENT_MAX:
+        headers = {"microos.oversized": str(len(data)), **headers}
+        data, content_type = b"", JSON
+
+    length = limits.EVENT_STRING_LENGTH
+    partition, offset, key = message.partition(), message.offset(), _text(message.key())
+    id = headers.pop("ce_id", "") or f"{partition}-{offset}"
+    origin = headers.pop("ce_source", "")
+    if origin.startswith(own := _source(cluster, "")):
+        origin = unquote(origin.removeprefix(own))
+    try:
+        time = (datetime.fromisoformat(headers.pop("ce_time")) - _EPOCH) // _MICROSECOND
+    except (KeyError, ValueError, TypeError):
+        time = message.timestamp()[1] * 1000
+    headers.pop("ce_specversion", None)
+    if headers.get("ce_type") == topic:
+        del headers["ce_type"]
+    span = _span(headers)
+    # A dead letter adds four entries, two of which its redelivery keeps.
+    kept = {name: headers.pop(name)[:length] for name in _REDELIVERY if name in headers}
+    metadata = kept | {
+        name.removeprefix("ce_").removeprefix(ESCAPE)[:length]: text[:length]
+        for name, text in islice(headers.items(), limits.EVENT_METADATA_PAIRS - 4)
+    }
+    record = EventRecord(
+        topic,
+        key[:length],
+        id[:length],
+        min(max(time, 0), _TIME_MAX),
+        origin[:length],
+        data,
+        content_type[:length],
+        metadata,
+        span,
+    )
+    position = base_position(topic, partition) + offset
+    return StoredEvent(position, key_hash(key, position), encode(record))
+
+
+def _text(data: bytes | None) -> str:
+    return data.decode(errors="backslashreplace") if data else ""
+
+
+def _span(headers: dict[str, str]) -> bytes:
+    """Remove the trace context from the headers, and return it as an `EventRecord.span`."""
+    found = {
+        name: text
+        for name in _TRACE_HEADERS
+        if (text := headers.pop(name, "") or headers.pop(f"ce_{name}", ""))
+    }
+    parent = extract_parent(found) if found else None
+    if parent is None:
+        return b""
+    span = parent.trace + parent.span.to_bytes(8) + bytes([parent.is_sampled | parent.random_flag])
+    if parent.propagated:
+        span += pack_headers(parent.propagated, limits.EVENT_TRACE_CONTEXT_MAX - len(span))
+    return span
+
+
+def _guess_type(data: bytes, hint: Any) -> str:
+    if hint is not bytes:
+        with suppress(*DECODE_ERRORS):
+            if type(msgspec.json.decode(data)) is str or hint is not str:
+                return JSON
+    return "text/plain" if hint is str else BINARY
+
+
+def _unwrap(data: bytes | None, headers: dict[str, str]) -> tuple[bytes | None, str]:
+    """Return a structured CloudEvent's value and media type, and add its attributes as headers."""
+    try:
+        fields = msgspec.json.decode(data or b"", type=dict[str, msgspec.Raw])
+        value = bytes(fields.pop("data")) if "data" in fields else None
+        attributes = {name: msgspec.json.decode(each) for name, each in fields.items()}
+        content_type = JSON
+        if encoded := attributes.pop("data_base64", None):
+            value, content_type = b64decode(encoded), str(attributes.get("datacontenttype", BINARY))
+    except (*DECODE_ERRORS, ValueError, TypeError):
+        return data, STRUCTURED
+    attributes.pop("datacontenttype", None)
+    headers |= {f"ce_{name}": str(each) for name, each in attributes.items() if each is not None}
+    return value, content_type

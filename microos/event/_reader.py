@@ -1,0 +1,207 @@
+"""Reads events on behalf of the application: pages for searches, and subscriptions."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import TypeVar
+
+from microos._base.handle import in_caller, in_node, in_node_now
+from microos._base.iterator import ClosableIterator, Release
+from microos._cluster.kernel import Kernel
+from microos._security.access import actor
+from microos._values import Codec
+from microos.errors import RejectedError, UnavailableError, UncertainError
+from microos.event._chunk import EventFilter
+from microos.event._record import (
+    Event,
+    StoredEvent,
+    decode_event,
+    decode_record,
+)
+from microos.event._store import (
+    READ_WAIT,
+    BrokerSubscription,
+    EventBroker,
+    EventPage,
+    EventStore,
+)
+from microos.event._topic import (
+    is_broker_topic,
+    may_read,
+    require_read,
+)
+from microos.event._transient import MessageFailed
+
+T = TypeVar("T")
+
+RETRY_DELAY = 1.0
+"""Seconds before a subscription retries a failed read."""
+
+
+class StoreReads:
+    """Reads from a node's backends, enforcing the authorization policy."""
+
+    def __init__(self, kernel: Kernel, store: EventStore, broker: EventBroker | None) -> None:
+        self._kernel = kernel
+        self._access = kernel.access
+        self._clock = kernel.runtime.clock
+        self.store = store
+        self._broker = broker
+
+    def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
+        """Return the broker if it holds a filter's one pattern, and reject `after` if it does."""
+        if self._broker is None or not is_broker_topic(event_filter.patterns[0]):
+            return None
+        if after:
+            raise RejectedError(
+                f"event.backend: {self._broker.name} has no order across partitions, so reading "
+                "after a position is not supported; pass `since`, or use a consumer group"
+            )
+        return self._broker
+
+    async def read_broker(
+        self, subscription: BrokerSubscription, event_filter: EventFilter
+    ) -> Sequence[StoredEvent]:
+        """Like `read_after`, for a subscription to the broker."""
+        while True:
+            require_read(self._access, event_filter.patterns)
+            with self._kernel.access_control.until_rules_change():
+                if events := self.readable(await subscription.read()):
+                    return events
+
+    async def read(self, after: int, event_filter: EventFilter) -> EventPage:
+        """Return the next page of events after a position, without waiting for new ones."""
+        page = await self.store.read(after, event_filter, until=self._clock.now())
+        self.report_missing(page, event_filter)
+        return page
+
+    def readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
+        """Filter out the events that the caller isn't allowed to read."""
+        if not self._access.guards_data and actor.get() is None:
+            return events
+        return [each for each in events if may_read(self._access, decode_record(each.record).topic)]
+
+    async def read_after(
+        self, after: int, event_filter: EventFilter
+    ) -> tuple[Sequence[StoredEvent], int]:
+        """Wait for a subscription's next events, and return them with the new position.
+
+        Raises:
+            UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
+        """
+        while True:
+            require_read(self._access, event_filter.patterns)
+            until, page = self._clock.now() + READ_WAIT, None
+            try:
+                with self._kernel.access_control.until_rules_change():
+                    page = await self.store.read(after, event_filter, until=until)
+            except (UnavailableError, UncertainError):
+                # Keep retrying, so that the subscription survives a Redis or cluster outage.
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                continue
+            if page is None:  # The authorization policy changed, so check access again.
+                continue
+            self.report_missing(page, event_filter)
+            after, events = page.position, self.readable(page.events)
+            if events:
+                return events, after
+
+    def report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
+        if page.missing:
+            reason = (
+                "some older events were skipped because they are currently unavailable on all nodes"
+            )
+            self.report_failure(event_filter.patterns[0], reason)
+
+    def report_failure(self, topic: str, reason: str) -> None:
+        """Log an event that a subscription has to skip."""
+        self._kernel.runtime.observe("messages", MessageFailed("node.event", topic, reason))
+
+
+class EventReader(ClosableIterator[Event[T]]):
+    """An async iterator over the events on a topic, as returned by `Topic.subscribe`.
+
+    The iterator waits for new events indefinitely, and keeps retrying while the event store is
+    unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
+    to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
+
+    Don't instantiate this class yourself.
+
+    Example:
+        >>> placed = node.event.topic("order.placed", int)
+        >>> ids = await placed.publish_many([500, 995])
+        >>> async with placed.subscribe(since=0) as events:
+        ...     print((await anext(events)).value, (await anext(events)).value)
+        500 995
+    """
+
+    def __init__(
+        self, reads: StoreReads, event_filter: EventFilter, codec: Codec[T], after: int | None
+    ) -> None:
+        self._reads = reads
+        self._filter = event_filter
+        self._codec = codec
+        self._starts_at_end = after is None
+        self._position = after or 0
+        self._pending: deque[StoredEvent] = deque()
+        self._subscription: BrokerSubscription | None = None
+
+    async def _acquire(self) -> Release | None:
+        if broker := self._reads.broker_for(self._filter, self._position):
+            at_end = self._starts_at_end
+            self._subscription = await broker.subscribe(
+                self._filter, self._codec.hint, at_end=at_end
+            )
+            return self._subscription.close
+        if self._starts_at_end:
+            self._position = await self._reads.store.end()
+        return None
+
+    @in_caller
+    async def __anext__(self) -> Event[T]:
+        """Return the next event. Events of the wrong type are logged and skipped."""
+        while True:
+            found = await in_node(self._next())
+            try:
+                return decode_event(found, self._codec)
+            except RejectedError as error:
+                in_node_now(
+                    partial(self._reads.report_failure, self._filter.patterns[0], str(error))
+                )
+
+    async def _receive(self) -> StoredEvent:
+        while not self._pending:
+            if self._subscription is None:
+                read = self._reads.read_after(self._position, self._filter)
+                found, self._position = await self._unless_closed(read)
+            else:
+                receive = self._reads.read_broker(self._subscription, self._filter)
+                found = await self._unless_closed(receive)
+            self._pending.extend(found)
+        return self._pending.popleft()
+
+
+class PageIterator:
+    """Pages through the matching events that existed when iteration began."""
+
+    def __init__(self, reads: StoreReads, event_filter: EventFilter, after: int = 0) -> None:
+        self._reads = reads
+        self._filter = event_filter
+        self.position = after
+        self.missing = 0
+        self._end: int | None = None
+
+    def __aiter__(self) -> PageIterator:
+        return self
+
+    async def __anext__(self) -> tuple[StoredEvent, ...]:
+        if self._end is None:
+            self._end = await self._reads.store.end()
+        if self.position >= self._end:
+            raise StopAsyncIteration
+        page = await self._reads.read(self.position, self._filter)
+        self.position = page.position
+        self.missing += page.missing
+        return page.events

@@ -1,0 +1,238 @@
+"""The public handle for one topic, as returned by `Events.topic`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.handle import Handle, any_thread, in_caller, in_node
+from microos._telemetry.span import EVENT_ID
+from microos._values import Codec, codec_of
+from microos._values.times import Duration, Instant
+from microos.event._chunk import EventFilter
+from microos.event._reader import EventReader, StoreReads
+from microos.event._record import (
+    EventRecord,
+    effective_id,
+)
+from microos.event._topic import (
+    check_publishable,
+)
+from microos.event._writer import TIMEOUT, EventWriter
+
+T = TypeVar("T")
+
+
+class Topic(Handle, Generic[T]):
+    """A typed handle for publishing and subscribing to durable events on one topic.
+
+    Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
+    the events may still be stored, so pass explicit event IDs if you intend to retry.
+
+    Example:
+        >>> placed = node.event.topic("order.placed", int)
+        >>> async with placed.subscribe() as events:
+        ...     await placed.publish(995, key="o-1", id="o-1")
+        ...     (await anext(events)).value
+        'o-1'
+        995
+    """
+
+    def __init__(
+        self, name: str, type: Any, writer: EventWriter, reads: StoreReads, tasks: Callable[[], Any]
+    ) -> None:
+        self.name = name
+        """The topic name or pattern that this handle was created with."""
+        self._writer = writer
+        self._reads = reads
+        self._tasks = tasks
+        self._codec: Codec[T] = codec_of(type, f"topic {name!r}")
+
+    @in_caller
+    async def publish(
+        self,
+        value: T,
+        *,
+        key: str = "",
+        id: str = "",
+        metadata: Mapping[str, str] | None = None,
+        content_type: str = "",
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        timeout: float = TIMEOUT,
+    ) -> str:
+        """Publish an event, and wait until a majority of the voters has stored it.
+
+        Args:
+            value: The payload, of the topic's type and at most 1 MiB when encoded.
+            key: The partition key, up to 256 characters. A consumer group handles events with the
+                same key in order. By default the event has no key and is unordered.
+            id: An idempotency key, up to 256 characters. If an event with the same ID was published
+                to the topic in the last ten minutes, the duplicate is discarded, except in
+                Kafka, which doesn't deduplicate. By default a unique ID is assigned.
+            metadata: Up to 28 headers, as a mapping from strings to strings.
+            content_type: The media type of `value`, if you have already encoded it as `bytes` or
+                `str`.
+            delay: How long to hold the event back, in seconds or as a `timedelta`. A delayed event
+                is stored durably, counts against `task.quota`, and enters the log once it is due.
+            at: When to publish the event, as Unix time or an aware `datetime`, instead of `delay`.
+            timeout: Seconds to wait for the event to be stored. Defaults to 5.
+
+        Returns:
+            The ID of the event.
+
+        Raises:
+            NoQuorumError: If there is no leader, so the event wasn't stored.
+            UncertainError: If the event may or may not have been stored. If you passed an `id`, it
+                is safe to retry.
+            LimitError: If the event is too large, or the topic has reached its quota.
+            UnauthorizedError: If the caller isn't allowed to publish to the topic.
+            TypeError: If `value` is not of the topic's type, or can't be encoded.
+            ValueError: If the topic is a pattern or a platform topic.
+
+        Example:
+            >>> placed = node.event.topic("order.placed", int)
+            >>> await placed.publish(995, key="o-1", id="o-1")
+            'o-1'
+            >>> await placed.publish(995, key="o-1", id="o-1")  # A duplicate, which is ignored.
+            'o-1'
+            >>> len(await node.event.search("order.placed"))
+            1
+        """
+        (found,) = await self.publish_many(
+            [value],
+            keys=[key],
+            ids=[id],
+            metadata=[metadata or {}],
+            content_type=content_type,
+            delay=delay,
+            at=at,
+            timeout=timeout,
+        )
+        return found
+
+    @in_caller
+    async def publish_many(
+        self,
+        values: Sequence[T],
+        *,
+        keys: Sequence[str] = (),
+        ids: Sequence[str] = (),
+        metadata: Mapping[str, str] | Sequence[Mapping[str, str]] | None = None,
+        content_type: str = "",
+        delay: Duration | None = None,
+        at: Instant | None = None,
+        timeout: float = TIMEOUT,
+    ) -> list[str]:
+        """Publish several events in order. This is much faster than calling `publish` for each.
+
+        A batch of up to 1,024 events and 512 KiB is stored atomically. Larger inputs are split into
+        several batches. In Kafka, batches are not atomic.
+
+        Args:
+            values: The payloads, as for `publish`.
+            keys: One partition key per value. By default the events have no keys.
+            ids: One idempotency key per value. By default unique IDs are assigned.
+            metadata: Either one mapping of strings for all events, or a sequence with one per
+                value.
+            content_type: The media type of all values, if you have already encoded them.
+            delay: How long to hold the events back, as for `publish`.
+            at: When to publish the events, as for `publish`.
+            timeout: Seconds to wait for each batch to be stored. Defaults to 5.
+
+        Returns:
+            The IDs of the events, in the order of `values`.
+
+        Raises:
+            UncertainError: If the outcome is unknown. If earlier batches succeeded,
+                `error.facts["stored"]` is the number of events that were definitely stored.
+            ValueError: If `keys`, `ids` or `metadata` doesn't have one item per value.
+            NoQuorumError, LimitError, UnauthorizedError, TypeError: As for `publish`.
+        """
+        check_publishable(self.name)
+        require_seconds("timeout", timeout)
+        pairs = [metadata or {}] * len(values) if isinstance(metadata, Mapping | None) else metadata
+        for name, given in (("keys", keys), ("ids", ids), ("metadata", pairs)):
+            if given and len(given) != len(values):
+                raise ValueError(
+                    f"cannot publish to {self.name!r}: `{name}` must have the same length as "
+                    f"`values` (expected {len(values)}, got {len(given)})"
+                )
+        records = [
+            self._writer.record(
+                self.name,
+                value,
+                keys[i] if keys else "",
+                ids[i] if ids else "",
+                pairs[i],
+                content_type,
+                codec=self._codec,
+            )
+            for i, value in enumerate(values)
+        ]
+        due = 0.0 if delay is None and at is None else self._tasks()._due_time(delay, at)
+        return await in_node(self._store(records, timeout, due))
+
+    def _outbox_record(
+        self, value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
+    ) -> EventRecord:
+        """Validate, authorize and trace an event that an outbox will publish later."""
+        writer = self._writer
+        check_publishable(self.name)
+        writer.require_write(self.name)
+        record = writer.record(self.name, value, key, id, metadata, content_type, codec=self._codec)
+        fields = {EVENT_ID: id} if id else {}
+        with writer._kernel.telemetry.recorder.span("publish", self.name, fields) as span:
+            return msgspec.structs.replace(record, span=span._encode_event_context())
+
+    async def _store(
+        self, records: Sequence[EventRecord], timeout: float, due: float = 0.0
+    ) -> list[str]:
+        self._writer.require_write(self.name)
+        if due and records:
+            ids: list[str] = await self._tasks()._delay_events(records, due, timeout)
+            return ids
+        records = [*map(self._writer.with_id, records)]
+        positions = await self._writer.append(self.name, records, timeout)
+        return list(map(effective_id, records, positions))
+
+    @any_thread
+    def subscribe(
+        self,
+        *,
+        since: float | None = None,
+        after: int | None = None,
+        origin: str = "",
+        metadata: Mapping[str, str] | None = None,
+    ) -> EventReader[T]:
+        """Return an async iterator over the events on this topic, in log order.
+
+        The subscription starts when you enter its `async with` block or, if you don't use one, on
+        the first read. By default, it yields only the events published from that point on. A slow
+        reader doesn't miss events unless they expire before being read.
+
+        Every subscription receives every matching event. To distribute events across nodes instead,
+        declare a handler with `Service.on` and `durable=True`.
+
+        Args:
+            since: If given, replay the retained events from this Unix time onward. Pass 0 to
+                replay all of them.
+            after: If given, resume after this `Event.position`. Kafka doesn't support this.
+            origin: If given, yield only events published by this service or node.
+            metadata: If given, yield only events whose metadata contains all of these entries.
+        """
+        if since is not None:
+            require_seconds("since", since)
+        if after is not None:
+            require_count("after", after)
+        for name, text in (metadata or {}).items():
+            require_str(f"metadata {name!r}", text)
+        event_filter = EventFilter(
+            (self.name,), origin=origin, since=since or 0.0, metadata=dict(metadata or {})
+        )
+        if after is None and since is not None:
+            after = 0
+        return EventReader(self._reads, event_filter, self._codec, after)

@@ -1,0 +1,321 @@
+"""Events on a real Kafka broker. `test_stores.py` has the suite that all backends share."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pydantic
+import pytest
+import trio
+from cloudevents.core.bindings.kafka import KafkaMessage, from_binary, to_binary, to_structured
+from cloudevents.core.formats.json import JSONFormat
+from cloudevents.core.v1.event import CloudEvent
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+
+import microos
+from microos import Event, Service, Settings
+from microos._base.kafka_url import parse_url
+from microos._node.node import Node
+from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
+from microos.event._group_machine import PartitionProgress, UnackedEvent
+from microos.event._kafka.consumer import BACKLOG_MAX
+from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
+from tests.event.test_stores import opened, until
+from tests.servers.databases import PASSWORD, USER
+from tests.servers.kafka import KafkaServer
+
+pytestmark = pytest.mark.usefixtures("short_delays")
+
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+
+
+class Order(pydantic.BaseModel):
+    id: int
+    total: Decimal = Decimal("9.95")
+    placed: datetime | None = None
+
+
+@asynccontextmanager
+async def client_of(member: Node, *services: Service, **changes: Any) -> AsyncIterator[Node]:
+    settings = Settings.local(client=True, event={"backend": member._kernel.settings.event.backend})
+    settings = settings.replace(**changes)
+    async with microos.open(*services, settings=settings, seeds=[member.address]) as node:
+        await node.wait_ready(60.0)
+        yield node
+
+
+def plain_options(url: str) -> dict[str, Any]:
+    return {"bootstrap.servers": parse_url(url).options["bootstrap.servers"]}
+
+
+def read_plainly(url: str, topic: str, number: int) -> list[Any]:
+    consumer = Consumer({**plain_options(url), "group.id": "plain"})
+    name = parse_url(url).prefix + topic
+    consumer.assign([TopicPartition(name, n, OFFSET_BEGINNING) for n in range(4)])
+    messages = consumer.consume(number, 60.0)
+    consumer.close()
+    return messages
+
+
+async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:
+    order = Order(id=1, placed=datetime(2026, 1, 2, tzinfo=UTC))
+    values = [b"\xff", {"at": order.placed, 5: (b"x", Decimal(1))}, None, float("inf"), 1 << 63]
+    async with opened(kafka) as (_, client):
+        topic = client.event.topic("order.placed", Order)
+        await topic.publish(order, key="foobar", id="o-1", metadata={"shop": "é", "ce_id": "x"})
+        await client.event.topic("odd").publish_many(values, keys=["abc"] * len(values))
+        (ours,) = await client.event.search("order.placed")
+        assert [event.value for event in await client.event.search("odd")] == values
+        async with topic.subscribe(since=0) as reader:
+            assert (await anext(reader)).value == order
+    assert (ours.id, ours.metadata, ours.content_type) == ("o-1", {"shop": "é", "ce_id": "x"}, "")
+
+    (message,) = read_plainly(kafka, "order.placed", 1)
+    headers = dict(message.headers())
+    event = from_binary(KafkaMessage(headers, message.key(), message.value()), JSONFormat())
+    assert (event.get_id(), event.get_type()) == ("o-1", "order.placed")
+    assert event.get_source().endswith(ours.origin)
+    assert event.get_data() == {"id": 1, "total": "9.95", "placed": "2026-01-02T00:00:00+00:00"}
+    assert headers["traceparent"].startswith(f"00-{ours.trace}-{ours.span}-".encode())
+    # These are the hashes that the tests of Kafka's `Utils.murmur2` expect.
+    assert message.partition() == (-790332482 & 0x7FFF_FFFF) % 4
+    first = read_plainly(kafka, "odd", 1)[0]
+    assert (first.partition(), first.value()) == (479470107 % 4, b"\xff")
+
+
+async def test_we_read_an_ordinary_producer(kafka: str) -> None:
+    shop, orders, raw = Service("shop"), list[Event[Order]](), list[bytes]()
+
+    @shop.on("order.placed", group="orders", durable=True)
+    async def handle(order: Order, event: Event[Order]) -> None:
+        orders.append(event)
+
+    @shop.on("raw", group="raw", durable=True)
+    async def handle_raw(data: bytes) -> None:
+        raw.append(data)
+
+    async with opened(kafka, shop) as (member, _):
+        producer = Producer({**plain_options(kafka), "message.max.bytes": 4 << 20})
+        prefix = parse_url(kafka).prefix
+        send = partial(producer.produce, prefix + "order.placed", partition=0)
+        attributes = {"type": "com.shop.order", "source": "/java", "partitionkey": "k"}
+        attributes |= {"datacontenttype": "application/json"}
+        attributes |= {"traceparent": f"00-{TRACE}-b7ad6b7169203331-01"}
+        for n, convert in enumerate((to_binary, to_structured)):
+            message = convert(CloudEvent({**attributes, "id": f"e{n}"}, {"id": n}), JSONFormat())
+            send(message.value, message.key, headers=dict(message.headers))
+        send(json.dumps({"id": 2}), headers={"a": None, "b": b"\xff" * 999})
+        for unreadable in (None, b"\xff", b"1" * (2 << 20)):
+            send(unreadable, b"\xfe" * 999, headers={f"h{n}": "" for n in range(99)})
+        for data in (b"123", b"\xff"):
+            producer.produce(prefix + "raw", data, "k")
+        assert await trio.to_thread.run_sync(producer.flush, 60.0) == 0
+
+        await until(lambda: len(orders) == 3 and len(raw) == 2)
+        await until(member.event.dead_letters, "orders", length=3)
+        found = await member.event.search("order.placed")
+    assert sorted((e.value.id, e.id, e.key, e.origin, e.trace) for e in orders) == [
+        (0, "e0", "k", "/java", TRACE),
+        (1, "e1", "k", "/java", TRACE),
+        (2, "0-2", "", "", ""),
+    ]
+    assert found[0].metadata["type"] == "com.shop.order"
+    assert [event.value for event in found[2:]] == [{"id": 2}, None, b"\xff", b""]
+    assert raw == [b"123", b"\xff"]
+    assert len(read_plainly(kafka, "order.placed.dlq", 3)) == 3
+
+
+class Ledger:
+    """A service that records the order of each key's events, and any overlap between them."""
+
+    def __init__(self) -> None:
+        self.service = Service("ledger")
+        self.handled: dict[str, list[int]] = {}
+        self.overlaps: list[int] = []
+        self.acknowledged: set[int] = set()
+        self.errors: set[type] = set()
+        running: set[str] = set()
+
+        @self.service.on("entry.*", group="ledger", durable=True)
+        async def book(number: int, event: Event[int]) -> None:
+            self.overlaps += [number] * (event.key in running)
+            running.add(event.key)
+            try:
+                await trio.sleep(0.02)
+                self.handled.setdefault(event.key, []).append(number)
+            finally:
+                running.discard(event.key)
+
+    async def publish(self, node: Node) -> None:
+        topic = node.event.topic("entry.made", int)
+        for number in count():
+            try:
+                await topic.publish(number, key=f"k{number % 8}", timeout=2.0)
+                self.acknowledged.add(number)
+            except (UnavailableError, UncertainError) as error:
+                self.errors.add(type(error))
+                await trio.sleep(0.05)
+
+    def numbers(self) -> list[int]:
+        return [number for numbers in self.handled.values() for number in numbers]
+
+    async def progress(self) -> None:
+        target = len(set(self.numbers())) + 100
+        await until(lambda: len(set(self.numbers())) >= target)
+
+
+async def test_rebalances_under_load_neither_repeat_nor_reorder_events(kafka: str) -> None:
+    ledger = Ledger()
+    async with opened(kafka) as (member, _), client_of(member, ledger.service):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ledger.publish, member)
+            await ledger.progress()
+            for _ in range(2):
+                async with client_of(member, ledger.service) as other:
+                    consumer = other.event._consumer_groups.consumers[-1]
+                    await until(lambda: consumer.core and consumer.core.partitions)  # noqa: B023
+                    await ledger.progress()
+            nursery.cancel_scope.cancel()
+        await until(lambda: ledger.acknowledged <= set(ledger.numbers()))
+    assert ledger.overlaps == []
+    assert all(numbers == sorted(set(numbers)) for numbers in ledger.handled.values())
+
+
+async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str) -> None:
+    shop, handled, attempts = Service("shop"), list[int](), list[int]()
+    total = 3 * BACKLOG_MAX
+
+    @shop.on("order.placed", group="shop", durable=True)
+    async def handle(number: int, event: Event[int]) -> None:
+        if number == 1:
+            attempts.append(event.attempt)
+            raise ValueError("not this one")
+        handled.append(number)
+
+    async with opened(kafka + "&partitions=1") as (member, _):
+        keys = [*"abaa", *"b" * (total - 4)]
+        await member.event.topic("order.placed", int).publish_many(range(total), keys=keys)
+        async with client_of(member, shop) as node:
+            await until(lambda: handled == [0, 2, 3] and len(attempts) == 2)
+            core: Any = node.event._consumer_groups.consumers[-1].core
+            assert core.backlog(0) < 2 * BACKLOG_MAX
+        broker: Any = member.event._broker
+        assert [each.offset for each in broker._cluster.committed("shop").values()] == [1]
+        (group,) = await member.event.groups()
+        assert (group.lag, group.failing, group.oldest > 0) == (total - 3, 1, True)
+
+        async with client_of(member, shop):
+            await until(lambda: len(attempts) > 2)
+            (failing,) = await member.event.failing("shop")
+            await member.event.skip("shop", failing.id)
+            await until(lambda: len(handled) >= total - 1)
+        await member.event.delete_group("shop")
+        assert broker._cluster.committed("shop") == {}
+    assert attempts[:3] == [1, 2, 3]
+    assert handled == [0, *range(2, total)]
+
+
+async def test_nothing_is_lost_when_the_broker_is_killed(
+    kafka: str, kafka_server: KafkaServer
+) -> None:
+    ledger, mailer = Ledger(), Service("mailer")
+
+    @mailer.task
+    async def double(number: int) -> int:
+        return 2 * number
+
+    async def is_reported(node: Node, expected: bool) -> bool:
+        return any(problem for _, _, problem, _ in node._kernel.engines.report()) == expected
+
+    async with opened(kafka, ledger.service, mailer) as (member, client):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ledger.publish, client)
+            await ledger.progress()
+            kafka_server.stop()
+            try:
+                await client.event.topic("entry.made", int).publish(-1, key="late", delay=0.001)
+                assert await (await client.tasks.enqueue(double, 2)).result(timeout=60.0) == 4
+                await until(is_reported, member, True)
+                await until(lambda: UnavailableError in ledger.errors)
+            finally:
+                await trio.to_thread.run_sync(kafka_server.start)
+            await until(lambda: "late" in ledger.handled)
+            await ledger.progress()
+            nursery.cancel_scope.cancel()
+        await until(lambda: ledger.acknowledged <= set(ledger.numbers()))
+        await until(is_reported, member, False)
+    assert ledger.overlaps == []
+    for numbers in ledger.handled.values():
+        assert list(dict.fromkeys(numbers)) == sorted(set(numbers))
+
+
+async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Any) -> None:
+    shop, handled = Service("shop"), list[int]()
+
+    @shop.on("order.placed", group="shop", durable=True, start="latest")
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    settings = Settings.local(data_dir=str(tmp_path))
+    async with microos.open(settings=settings) as member:
+        await member.wait_ready(60.0)
+        async with client_of(member, shop):
+            pass
+        await member.event.topic("order.placed", int).publish(1)
+        await member.event.topic("order.placed", int).publish(2, delay=2.0)
+    async with microos.open(settings=settings.replace(event={"backend": kafka})) as member:
+        await member.wait_ready(60.0)
+        await member.event.topic("order.placed", int).publish(3)
+        async with client_of(member, shop):
+            await until(lambda: {*handled} == {1, 2, 3})
+
+
+async def test_what_kafka_cannot_do_is_rejected(kafka: str) -> None:
+    async with opened(kafka) as (_, client):
+        with pytest.raises(RejectedError, match="no order across partitions"):
+            await client.event.search("order.*", after=5)
+        with pytest.raises(RejectedError, match="no order across partitions"):
+            await anext(client.event.topic("order.*").subscribe(after=5))
+        with pytest.raises(RejectedError, match="quotas are not supported by Kafka"):
+            await client.event.retention(quotas={"order.placed": 5})
+        with pytest.raises(ValueError, match="invalid topic 'commandé': in Kafka"):
+            await client.event.topic("commandé").publish(1, delay=5)
+
+
+async def test_credentials_are_checked_at_startup(kafka_server: KafkaServer) -> None:
+    url = f"kafka://{USER}:%s@{kafka_server.sasl_address}?prefix=sasl."
+    async with opened(url % PASSWORD) as (member, _):
+        await member.event.topic("order.placed").publish(1)
+    for wrong, problem in ((url, "Invalid username"), (url + "&lingr=1", '"lingr"')):
+        with pytest.raises(SettingsError, match=rf"event\.backend: .*{problem}") as raised:
+            async with opened(wrong % "hunter2"):
+                pass
+        assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    ["u:hunter2/@x/y", "u:hunter2?@a:1", "a:99999", "a:1,", "a:1?acks=1", "a:1?partitions=0"],
+)
+async def test_a_malformed_url_names_the_setting(rest: str) -> None:
+    with pytest.raises(SettingsError, match=r"event\.backend") as raised:
+        async with opened(f"kafka://{rest}"):
+            pass
+    assert "hunter2" not in str(raised.value)
+
+
+def test_progress_that_does_not_fit_in_a_commit_is_truncated_safely() -> None:
+    pending = tuple(UnackedEvent(1000 + n**2, n % 7) for n in range(5000))
+    offset, metadata = to_commit(PartitionProgress(0, 1 << 40, pending), 900)
+
+    restored = from_commit(offset, metadata, 900)
+
+    assert (offset, len(metadata) <= METADATA_MAX) == (100, True)
+    assert restored.pending == tuple(e for e in pending if e.position <= restored.position) != ()
