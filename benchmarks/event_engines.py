@@ -1,0 +1,234 @@
+"""Events on Kafka and on Redis Streams, compared with each engine's client library used directly.
+
+    python benchmarks/event_engines.py [--quick] [--json] [--save]
+
+| claim | operation | goal |
+|---|---|---|
+| `ENGINE.publish` | the server acknowledges a keyed event, with 64 in flight | 0.7 |
+| `ENGINE.consume` | an `async def` handler in a consumer group works off a backlog | 0.7 |
+
+Both sides run in asyncio, convert pydantic models, and use the same server. The direct Kafka
+producer has our options, and sends CloudEvents headers too. The direct consumers handle each batch
+in a plain loop, without timeouts, retries or concurrency. The latency columns of `consume` show the
+mean time per event.
+
+Requires `tests/servers/fetch kafka redis-server`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+from _harness import (
+    Claim,
+    Comparison,
+    Round,
+    Side,
+    always,
+    machine,
+    measure,
+    print_round,
+    run,
+    serve_rounds_with_asyncio,
+    worker,
+)
+from pydantic import BaseModel
+
+IN_FLIGHT = 64
+BACKLOG = 10_000
+
+CLAIMS = [
+    Claim(f"{engine}.{kind}", f"ours-{engine}-{kind}", f"direct-{engine}-{kind}", IN_FLIGHT)
+    for engine in ("kafka", "redis")
+    for kind in ("publish", "consume")
+]
+
+
+class Order(BaseModel):
+    id: int
+    item: str
+    customer: str
+    total_cents: int
+
+
+Publish = Callable[[int], Awaitable[object]]
+Handler = Callable[[Order], Awaitable[None]]
+
+
+def order(number: int) -> Order:
+    return Order(id=number, item="book", customer=f"customer-{number % 1000}", total_cents=995)
+
+
+@asynccontextmanager
+async def ours(url: str, topic: str, handler: Handler | None) -> AsyncIterator[Publish]:
+    import microos
+    from microos import aio
+
+    service = microos.Service("bench")
+    if handler is not None:
+        service.on(topic, group=topic, durable=True, timeout=600.0)(handler)
+    settings = microos.Settings.local(cluster=topic, event={"backend": url, "platform": False})
+    async with aio.open(service, settings=settings) as node:
+        await node.wait_ready(60.0)
+        orders = node.event.topic(topic, Order)
+
+        async def publish(number: int) -> None:
+            value = order(number)
+            await orders.publish(value, key=value.customer, timeout=60.0)
+
+        yield publish
+
+
+@asynccontextmanager
+async def direct_kafka(url: str, topic: str, handler: Handler | None) -> AsyncIterator[Publish]:
+    from confluent_kafka import Consumer, Producer
+    from confluent_kafka.admin import AdminClient
+    from confluent_kafka.cimpl import NewTopic
+
+    options: dict[str, Any] = {"bootstrap.servers": url.removeprefix("kafka://")}
+    options["socket.nagle.disable"] = True
+    admin = AdminClient(options)
+    admin.create_topics([NewTopic(topic, 12)])[topic].result()
+    producer = Producer({**options, "enable.idempotence": True, "linger.ms": 1})
+    loop, delivered = asyncio.get_running_loop(), list[asyncio.Future[None]]()
+
+    def resolve(futures: list[asyncio.Future[None]]) -> None:
+        for future in futures:
+            future.set_result(None)
+
+    def poll() -> None:
+        while True:
+            if producer.poll(1.0):
+                loop.call_soon_threadsafe(resolve, delivered.copy())
+                delivered.clear()
+
+    async def publish(number: int) -> None:
+        value, future = order(number), loop.create_future()
+        headers: Any = {
+            "ce_specversion": "1.0",
+            "ce_id": uuid4().hex,
+            "ce_source": "/bench",
+            "ce_type": topic,
+            "ce_time": datetime.now(UTC).isoformat(),
+            "content-type": "application/json",
+        }
+        producer.produce(
+            topic,
+            value.model_dump_json(),
+            value.customer,
+            headers=headers,
+            on_delivery=lambda *_: delivered.append(future),
+        )
+        await future
+
+    async def consume(handler: Handler) -> None:
+        group = {"group.id": topic, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 20}
+        consumer = Consumer({**options, **group})
+        consumer.subscribe([topic])
+        while True:
+            for message in await asyncio.to_thread(consumer.consume, 500, 0.01):
+                await handler(Order.model_validate_json(message.value() or b""))
+
+    threading.Thread(target=poll, daemon=True).start()
+    async with asyncio.TaskGroup() as tasks:
+        if handler is not None:
+            tasks.create_task(consume(handler))
+        yield publish
+
+
+@asynccontextmanager
+async def direct_redis(url: str, topic: str, handler: Handler | None) -> AsyncIterator[Publish]:
+    from redis.asyncio import Redis
+
+    client: Any = Redis.from_url(url, protocol=2)
+    await client.xgroup_create(topic, "bench", mkstream=True)
+
+    async def publish(number: int) -> None:
+        value = order(number)
+        await client.xadd(topic, {"key": value.customer, "value": value.model_dump_json()})
+
+    async def consume(handler: Handler) -> None:
+        while True:
+            for _, entries in await client.xreadgroup("bench", "one", {topic: ">"}, 500, 1000):
+                for _, fields in entries:
+                    await handler(Order.model_validate_json(fields[b"value"]))
+                await client.xack(topic, "bench", *(id for id, _ in entries))
+
+    async with asyncio.TaskGroup() as tasks:
+        if handler is not None:
+            tasks.create_task(consume(handler))
+        yield publish
+
+
+async def serve(name: str, url: str) -> None:
+    side, engine, kind = name.split("-")
+    connect = ours if side == "ours" else {"kafka": direct_kafka, "redis": direct_redis}[engine]
+    if kind == "publish":
+        async with connect(url, name, None) as publish:
+            return await serve_rounds_with_asyncio(always(publish))
+
+    may_start, is_done, left = asyncio.Event(), asyncio.Event(), 0
+
+    async def handle(order: Order) -> None:
+        nonlocal left
+        await may_start.wait()
+        left -= 1
+        if not left:
+            is_done.set()
+
+    async def fill(publish: Publish, first: int) -> None:
+        for number in range(first, BACKLOG, IN_FLIGHT):
+            await publish(number)
+
+    async with connect(url, name, handle) as publish:
+        while await asyncio.to_thread(sys.stdin.readline):
+            may_start.clear()
+            is_done.clear()
+            left = BACKLOG
+            await asyncio.gather(*map(partial(fill, publish), range(IN_FLIGHT)))
+            started = time.perf_counter()
+            may_start.set()
+            await is_done.wait()
+            each = (time.perf_counter() - started) / BACKLOG
+            print_round(Round(1 / each, each * 1000, each * 1000))
+
+
+def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
+    sys.path.insert(0, str(Path(__file__).parents[1]))
+    from tests.servers.caches import cache_url
+    from tests.servers.kafka import running_kafka
+    from tests.servers.programs import extend_path
+
+    extend_path()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        urls = {
+            "kafka": stack.enter_context(running_kafka()).url,
+            "redis": stack.enter_context(cache_url("redis")),
+        }
+        sides: dict[str, Side] = {
+            name: worker(
+                stack, folder, str(Path(__file__).resolve()), name, urls[name.split("-")[1]]
+            )
+            for claim in CLAIMS
+            for name in (claim.ours, claim.peer)
+        }
+        return measure(CLAIMS, sides, rounds, seconds, report)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--worker"]:
+        asyncio.run(serve(*sys.argv[2:]))
+    else:
+        sys.exit(run(__doc__.splitlines()[0], "event_engines.txt", machine(), benchmark))
