@@ -9,13 +9,14 @@ Each table is stored in its own index. The URL's path sets the index name prefix
 The index is refreshed before every search, so the results reflect all earlier writes.
 
 This module uses only the calls that opensearch-py and elasticsearch-py 7.17, 8 and 9 have in
-common: request bodies are passed as `body`, and error statuses are caught rather than ignored.
+common. Concurrent reads share a multi-get request, and concurrent writes share a bulk request.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
@@ -50,6 +51,18 @@ TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
 }
 
 
+Action = list[dict[str, Any]]
+"""The lines of one action in a bulk request."""
+
+
+class _DocumentError(Exception):
+    """The failure of one document in a request that succeeded as a whole."""
+
+    def __init__(self, status: int, error: Mapping[str, Any]) -> None:
+        super().__init__(f"{error['type']}: {error.get('reason')}")
+        self.status_code = status
+
+
 class SearchEngineBackend:
     """A database stored as a set of indexes that share a name prefix."""
 
@@ -67,6 +80,8 @@ class SearchEngineBackend:
             )
         self._prefix = f"{name}-"
         self._threads = threads
+        self._last_read = threading.local()
+        """By table, the guards of the rows that this thread last read, which it often writes next."""
         self._client = self._new_client(self._address, threads)
 
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
@@ -94,7 +109,9 @@ class SearchEngineBackend:
         """See `DatabaseBackend`."""
         index = f"{self._prefix}_database"
         self._create(index, {})
-        _unless((409,), self._client.create, index=index, id="id", body={"id": proposed})
+        (outcome,) = self._bulk([[{"create": {"_index": index, "_id": "id"}}, {"id": proposed}]])
+        if isinstance(outcome, Exception):
+            raise outcome
         return str(self._client.get(index=index, id="id")["_source"]["id"])
 
     def time(self) -> float:
@@ -145,52 +162,80 @@ class SearchEngineBackend:
 
     def read(self, table: str, id: str) -> StoredRow | None:
         """See `DatabaseBackend`."""
-        found = self._find(table, id)
-        return _row(found) if found else None
+        return next(iter(self.read_many(table, [id])), None)
 
-    def _find(self, table: str, id: str) -> Any:
-        """Return a document along with its sequence number, or None if it doesn't exist."""
-        return _unless((404,), self._client.get, index=self._index(table), id=_hash(id))
+    def read_many(self, table: str, ids: Sequence[str]) -> Sequence[StoredRow]:
+        """See `DatabaseBackend`."""
+        body = {"ids": [_hash(id) for id in ids]}
+        rows, guards = [], {}
+        for document in self._client.mget(index=self._index(table), body=body)["docs"]:
+            if document.get("found"):
+                rows.append(row := _row(document))
+                guards[row.id, row.version] = _guard(document)
+            elif "error" in document and document["error"]["type"] != "index_not_found_exception":
+                raise _DocumentError(503, document["error"])
+        vars(self._last_read)[table] = guards
+        return rows
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
         """See `DatabaseBackend`."""
-        (write,) = writes
-        fields = {name: index_value(value) for name, value in write.fields.items()}
-        row = write.row
-        values = (row.id, row.version, row.created, row.expires, row.data)
-        document = {**dict(zip(ROW, values, strict=True)), **fields}
-        condition: dict[str, Any] = {"op_type": "create"}
-        if write.version:
-            condition = self._version_guard(write.table, row.id, write.version)
-            if not condition:
-                return False
-        result = _unless(
-            (409,),
-            self._client.index,
-            index=self._index(write.table),
-            id=_hash(row.id),
-            body=document,
-            require_alias=True,
-            **condition,
-        )
-        return result is not None
+        (outcome,) = self.write_each(writes)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def write_each(self, writes: Sequence[RowWrite]) -> Sequence[bool | Exception]:
+        """See `DatabaseBackend`."""
+        actions: list[Action | None] = []
+        for write in writes:
+            row = write.row
+            values = (row.id, row.version, row.created, row.expires, row.data)
+            document = dict(zip(ROW, values, strict=True))
+            document |= {name: index_value(value) for name, value in write.fields.items()}
+            target = {
+                "_index": self._index(write.table),
+                "_id": _hash(row.id),
+                "require_alias": True,
+            }
+            if not write.version:
+                actions.append([{"create": target}, document])
+            else:
+                guard = self._version_guard(write.table, row.id, write.version)
+                actions.append(guard and [{"index": target | guard}, document])
+        outcomes = iter(self._bulk([action for action in actions if action]))
+        return [next(outcomes) if action else False for action in actions]
+
+    def _bulk(self, actions: Sequence[Action]) -> list[bool | Exception]:
+        """Run actions, and return True for each one that is applied and False for a conflict."""
+        if not actions:
+            return []
+        response = self._client.bulk(body=[line for action in actions for line in action])
+        return [
+            "error" not in result
+            or (result["status"] != 409 and _DocumentError(result["status"], result["error"]))
+            for item in response["items"]
+            for result in item.values()
+        ]
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
-        condition = self._version_guard(table, id, version)
-        if not condition:
+        guard = self._version_guard(table, id, version)
+        if guard is None:
             return False
-        result = _unless(
-            (404, 409), self._client.delete, index=self._index(table), id=_hash(id), **condition
-        )
-        return result is not None
+        try:
+            self._client.delete(index=self._index(table), id=_hash(id), **guard)
+        except Exception as error:
+            if _status_of(error) in (404, 409):
+                return False
+            raise
+        return True
 
-    def _version_guard(self, table: str, id: str, version: int) -> dict[str, Any]:
-        """Return the concurrency control parameters for a row, or {} if its version differs."""
-        found = self._find(table, id)
-        if not found or found["_source"]["_written"] != version:
-            return {}
-        return {"if_seq_no": found["_seq_no"], "if_primary_term": found["_primary_term"]}
+    def _version_guard(self, table: str, id: str, version: int) -> dict[str, Any] | None:
+        """Return the concurrency control parameters for a row, or None if its version differs."""
+        if (id, version) not in vars(self._last_read).get(table, ()):
+            self.read(table, id)
+        guard: dict[str, Any] | None = vars(self._last_read)[table].get((id, version))
+        return guard
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
@@ -230,18 +275,12 @@ class SearchEngineBackend:
             "_source": False,
             "seq_no_primary_term": True,
         }
+        hits = self._search(table, body)
         deletes = [
-            {
-                "delete": {
-                    "_id": hit["_id"],
-                    "if_seq_no": hit["_seq_no"],
-                    "if_primary_term": hit["_primary_term"],
-                }
-            }
-            for hit in self._search(table, body)
+            [{"delete": {"_index": hit["_index"], "_id": hit["_id"], **_guard(hit)}}]
+            for hit in hits
         ]
-        if deletes:
-            self._client.bulk(index=self._index(table), body=deletes)
+        self._bulk(deletes)
         return len(deletes) == PURGE_BATCH_SIZE
 
     def close(self) -> None:
@@ -265,14 +304,9 @@ def _status_of(error: Exception) -> int | None:
     return status if isinstance(status, int) else None
 
 
-def _unless(statuses: tuple[int, ...], request: Callable[..., Any], **arguments: Any) -> Any:
-    """Return the response to a request, or None if it fails with one of these HTTP statuses."""
-    try:
-        return request(**arguments)
-    except Exception as error:
-        if _status_of(error) in statuses:
-            return None
-        raise
+def _guard(document: Any) -> dict[str, Any]:
+    """Return the parameters that make an action fail if a document has changed."""
+    return {"if_seq_no": document["_seq_no"], "if_primary_term": document["_primary_term"]}
 
 
 def _hash(id: str) -> str:
