@@ -152,6 +152,9 @@ class DatabaseBackend(Protocol):
     It should raise `ValueError` if the URL is invalid. If the driver is missing, it should raise an
     `ImportError` that names the extra to install.
 
+    A backend with transactions may also define `read_many(table, ids)`, which returns the existing
+    rows in any order. Concurrent reads and writes are then combined into batches.
+
     Example:
         >>> from microos.db import DatabaseBackend, StoredRow
         >>> class DictBackend(DatabaseBackend):

@@ -15,7 +15,9 @@ from __future__ import annotations
 import threading
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
@@ -34,9 +36,12 @@ from microos.db._messages import SearchRequest, SearchResponse, TableDefinition,
 from microos.errors import (
     ConflictError,
     LimitError,
+    MicroosError,
     OverloadedError,
     RejectedError,
     RemoteProtocolError,
+    UnavailableError,
+    UncertainError,
 )
 from microos.event._record import EventRecord
 
@@ -45,6 +50,18 @@ ATTEMPTS = 100
 
 PURGE_BUDGET = 1_000_000
 """The time budget of one `purge` call, in microseconds. The next call purges the remainder."""
+
+
+class WriteRequest(NamedTuple):
+    """The arguments of `Database.write`."""
+
+    schema: TableDefinition
+    id: str
+    data: str
+    mode: WriteMode
+    version: int | None
+    ttl: float | None
+    events: Sequence[EventRecord]
 
 
 class Database:
@@ -58,6 +75,9 @@ class Database:
         self.name = name
         self.backend = backend
         self._wall = wall
+        self._read_many: Any = getattr(backend, "read_many", None)
+        self.has_batches = backend.has_transactions and self._read_many is not None
+        """Whether `read_batch` and `write_batch` are available."""
         self._tables: dict[str, IndexedFields] = {}
         self._preparing = threading.Lock()
 
@@ -68,6 +88,29 @@ class Database:
         self._table(schema)
         row = self.backend.read(schema.name, id)
         return None if row is None or row.expires <= self.now() else row
+
+    def read_batch(
+        self, keys: Sequence[tuple[TableDefinition, str]]
+    ) -> list[StoredRow | Exception | None]:
+        """Like `read` for each table and ID, but return its exception rather than raising it."""
+        try:
+            found, now = self._read_rows(keys), self.now()
+        except Exception as error:
+            if self.backend.classify_error(error) is UnavailableError:
+                raise
+            # Only some of the tables may be at fault.
+            return [_outcome(partial(self.read, *key)) for key in keys]
+        rows = [found.get((schema.name, id)) for schema, id in keys]
+        return [None if row is None or row.expires <= now else row for row in rows]
+
+    def _read_rows(
+        self, keys: Sequence[tuple[TableDefinition, str]]
+    ) -> dict[tuple[str, str], StoredRow]:
+        ids: dict[str, list[str]] = {}
+        for schema, id in keys:
+            self._table(schema)
+            ids.setdefault(schema.name, []).append(id)
+        return {(name, row.id): row for name in ids for row in self._read_many(name, ids[name])}
 
     def search(self, schema: TableDefinition, search: SearchRequest) -> SearchResponse:
         """Return one page of matching records.
@@ -140,9 +183,55 @@ class Database:
             ConflictError: With the reason `exists`, `absent` or `version`.
             RejectedError: If a value has the wrong type for its field.
         """
-        table = self._table(schema)
-        values = table.values(data)
-        if events:
+        request = WriteRequest(schema, id, data, mode, version, ttl, events)
+        values = self._indexed_values(request)
+        # In `create` mode the record is unlikely to exist, so skip the initial read.
+        found = None if mode == "create" else self.backend.read(schema.name, id)
+        for _ in range(ATTEMPTS):
+            writes = self._plan(request, values, found)
+            if self.backend.write(writes):
+                return writes[0].row.version
+            found = self.backend.read(schema.name, id)
+        raise self._overloaded(schema, id)
+
+    def write_batch(self, requests: Sequence[WriteRequest]) -> list[int | Exception]:
+        """Commit independent writes together, and return each one's version or exception.
+
+        The writes that can't be part of the transaction are then made one by one, so that no write
+        fails because of another.
+        """
+        results: dict[int, int | Exception] = {}
+        planned: dict[tuple[str, str], tuple[int, list[RowWrite]]] = {}
+        try:
+            keys = [(each.schema, each.id) for each in requests if each.mode != "create"]
+            found = self._read_rows(keys)
+            for number, request in enumerate(requests):
+                if (key := (request.schema.name, request.id)) not in planned:
+                    with suppress(MicroosError):  # `write` will raise it again.
+                        values = self._indexed_values(request)
+                        planned[key] = number, self._plan(request, values, found.get(key))
+            writes = [write for _, each in planned.values() for write in each]
+            if writes and self.backend.write(writes):
+                results = {number: each[0].row.version for number, each in planned.values()}
+        except Exception as error:
+            if self.backend.classify_error(error) is UncertainError:
+                results = {number: error for number, _ in planned.values()}
+        outage: Exception | None = None
+        for number, request in enumerate(requests):
+            if number not in results:
+                try:
+                    results[number] = outage or self.write(*request)
+                except Exception as error:
+                    results[number] = error
+                    # Don't wait for the same timeout again and again.
+                    if self.backend.classify_error(error) is UnavailableError:
+                        outage = error
+        return [results[number] for number in range(len(requests))]
+
+    def _indexed_values(self, request: WriteRequest) -> Mapping[str, FieldValue]:
+        """Validate a write, and create the tables that it needs."""
+        values = self._table(request.schema).values(request.data)
+        if request.events:
             self._table(outbox.SCHEMA)
             if not self.backend.has_transactions:
                 raise RejectedError(
@@ -150,26 +239,24 @@ class Database:
                     "publish events atomically with a write; write the record first and publish "
                     "the events separately"
                 )
-        # In `create` mode the record is unlikely to exist, so skip the initial read.
-        found = None if mode == "create" else self.backend.read(schema.name, id)
-        for _ in range(ATTEMPTS):
-            now = self.now()
-            current = found if found is not None and found.expires > now else None
-            self._check(schema, id, current, mode, version)
-            before = 0 if found is None else found.version
-            new = max(now, before + 1)
-            row = StoredRow(
-                id,
-                new,
-                new if current is None else current.created,
-                NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER)),
-                data,
-            )
-            writes = [RowWrite(schema.name, row, values, before)]
-            if self.backend.write([*writes, *outbox.writes(schema.name, row, events)]):
-                return new
-            found = self.backend.read(schema.name, id)
-        raise self._overloaded(schema, id)
+        return values
+
+    def _plan(
+        self, request: WriteRequest, values: Mapping[str, FieldValue], found: StoredRow | None
+    ) -> list[RowWrite]:
+        """Check a write's condition, and return its row followed by its outbox rows."""
+        schema, id, data, mode, version, ttl, events = request
+        now = self.now()
+        current = found if found is not None and found.expires > now else None
+        self._check(schema, id, current, mode, version)
+        before = 0 if found is None else found.version
+        new = max(now, before + 1)
+        expires = NEVER if ttl is None else int(min(now + ttl * 1e6, NEVER))
+        row = StoredRow(id, new, new if current is None else current.created, expires, data)
+        return [
+            RowWrite(schema.name, row, values, before),
+            *outbox.writes(schema.name, row, events),
+        ]
 
     def delete(self, schema: TableDefinition, id: str, version: int | None) -> None:
         """Delete a record if it exists.
@@ -290,6 +377,13 @@ class Database:
         if new or found is None:
             self.backend.prepare(schema.name, new)
         return IndexedFields(schema.name, {**known, **new})
+
+
+def _outcome(read: Callable[[], StoredRow | None]) -> StoredRow | Exception | None:
+    try:
+        return read()
+    except Exception as error:
+        return error
 
 
 def _check_case(what: str, new: Iterable[str], known: Iterable[str]) -> None:

@@ -192,7 +192,8 @@ class Databases(Handle):
                 `postgresql://shop:{db.shop.password}@10.0.0.5/shop`. The node reconnects when that
                 value changes.
             threads: The maximum number of concurrent requests from this node, 8 by default.
-                Additional requests are queued. Health checks use one additional connection.
+                Additional requests are queued. On a SQL database, reads and writes that are queued
+                together run as one request. Health checks use one additional connection.
 
         Raises:
             ConflictError: If another node serves a different database under this name.

@@ -36,7 +36,7 @@ from microos._telemetry.log_record import safe_str
 from microos.config._config import Config
 from microos.config._value import ConfigValue
 from microos.db._backend import FieldKind, StoredRow, open_backend
-from microos.db._database import Database
+from microos.db._database import Database, WriteRequest
 from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import ServedOutbox, relay
@@ -137,8 +137,13 @@ class ServedDatabase:
         self._has_responded = False
         self._has_used_outbox = False
 
-    async def use(self, function: Callable[[Database], R], *, writes: bool = False) -> R:
+    async def use(
+        self, function: Callable[[Database], R], *, writes: bool = False, item: object = None
+    ) -> R:
         """Call `function` with the database, in a worker thread if the backend blocks.
+
+        Args:
+            item: Lets `Database.read_batch` or `write_batch` do the work instead of `function`.
 
         Raises:
             UnavailableError: If the database is unreachable or unverified. Nothing was written.
@@ -151,7 +156,7 @@ class ServedDatabase:
                 reason="connection_lost",
             )
         assert self._database is not None
-        return await self._run(self._database, function, self._workers, writes=writes)
+        return await self._run(self._database, function, self._workers, writes=writes, item=item)
 
     async def _run(
         self,
@@ -160,11 +165,15 @@ class ServedDatabase:
         workers: DatabaseThreadPool,
         *,
         writes: bool = False,
+        item: object = None,
     ) -> R:
         try:
             if not database.backend.blocks:
                 return function(database)
-            return await workers.run(partial(function, database))
+            if item is None or not database.has_batches:
+                return await workers.run(partial(function, database))
+            batch = database.write_batch if writes else database.read_batch
+            return await workers.run(partial(function, database), batch, item)
         except MicroosError:
             raise
         except Exception as error:
@@ -429,13 +438,14 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         schema: TableDefinition,
         run: Callable[[Database, TableDefinition], R],
         empty: R,
+        item: object = None,
     ) -> R:
         """Read from a table. Only a caller with write access may create it or add fields to it."""
         require("read", operation, schema)
         table = f"{served.name}.{schema.name}"
         is_writer = not _is_internal(schema.name) and access.may_see("db.write", table)
         if is_writer or schema.fields is None:
-            return await served.use(lambda database: run(database, schema))
+            return await served.use(lambda database: run(database, schema), item=item)
         stored = TableDefinition(schema.name)
         return await served.use(
             lambda database: run(database, stored) if database.has_table(schema.name) else empty
@@ -443,7 +453,7 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def read(schema: TableDefinition, id: Id) -> StoredRow | None:
-        return await query("read", schema, partial(Database.read, id=id), None)
+        return await query("read", schema, partial(Database.read, id=id), None, (schema, id))
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def search(schema: TableDefinition, search: SearchRequest) -> SearchResponse:
@@ -483,10 +493,8 @@ def build_database_service(served: ServedDatabase, events: Events) -> Service:
         if who is not None and who.client:
             origin = who.source or served.name_of(NodeId(who.client))
             events = [replace(event, origin=origin) for event in events]
-        version = await served.use(
-            lambda database: database.write(schema, id, data, mode, if_version, ttl, events),
-            writes=True,
-        )
+        request = WriteRequest(schema, id, data, mode, if_version, ttl, events)
+        version = await served.use(lambda d: d.write(*request), writes=True, item=request)
         if events:
             served.announce_outbox()
         return version

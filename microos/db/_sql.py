@@ -13,7 +13,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
 from functools import lru_cache
+from types import NoneType
 from typing import Any
+
+from msgspec.structs import astuple
 
 from microos._base import limits
 from microos._base.hashing import xxh3
@@ -80,7 +83,12 @@ OPERATORS = {
     **{name: getattr(operator, name) for name in ("eq", "ne", "lt", "gt")},
     "lte": operator.le,
     "gte": operator.ge,
+    "in": sa.ColumnClause.in_,
 }
+
+
+_Conditions = tuple[tuple[str, str, type], ...]
+"""The field, the operator and the type of the value of each condition."""
 
 
 class _VersionMismatchError(Exception):
@@ -96,6 +104,9 @@ class SQLBackend(SQLConnections):
         super().__init__(url, threads)
         self.blocks = not self.is_in_memory
         self._quote = self.engine.dialect.identifier_preparer.quote_identifier
+        # Insert a batch with one statement, because a driver's `executemany` gives up the GIL for
+        # each row.
+        self.engine.dialect.use_insertmanyvalues_wo_returning = True
         self._file: tuple[int, int] | None = None
         """The device and inode numbers of the open SQLite file."""
 
@@ -207,28 +218,45 @@ class SQLBackend(SQLConnections):
     # Rows.
 
     def read(self, table: str, id: str) -> StoredRow | None:
-        # Every write begins with a read too. Using the driver's cursor halves the CPU time, and is
-        # the only way to ask psycopg for a prepared statement.
-        marker = "?" if self.kind == "sqlite" else "%s"
-        query = f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE _id = {marker}"
-        options = {"prepare": True} if self.kind == "postgresql" else {}
+        return next(iter(self.read_many(table, [id])), None)
+
+    def read_many(self, table: str, ids: Sequence[str]) -> list[StoredRow]:
+        # Most writes begin with a read too. Using the driver's cursor saves CPU time, and is the
+        # only way to ask psycopg for a prepared statement.
+        markers = ", ".join(["?" if self.kind == "sqlite" else "%s"] * len(ids))
+        query = (
+            f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE _id IN ({markers})"
+        )
+        options = {"prepare": len(ids) == 1} if self.kind == "postgresql" else {}
         with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
-            cursor.execute(query, (id,), **options)
-            row = cursor.fetchone()
-        return None if row is None else StoredRow(*row)
+            cursor.execute(query, ids, **options)
+            return [StoredRow(*row) for row in cursor.fetchall()]
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
+        replaced: dict[str, list[tuple[str, int]]] = {}
+        inserted: dict[sa.Insert, list[dict[str, Any]]] = {}
+        # A consistent order avoids deadlocks between batches.
+        for write in sorted(writes, key=lambda each: (each.table, each.row.id)):
+            # Delete and reinsert the row, which also clears any columns added by other nodes.
+            if write.version:
+                replaced.setdefault(write.table, []).append((write.row.id, write.version))
+            fields = tuple((name, type(value)) for name, value in write.fields.items())
+            values = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True), **write.fields)
+            inserted.setdefault(_insert_statement(write.table, fields), []).append(values)
         try:
             with self.transaction() as connection:
-                for write in writes:
-                    _write(connection, write)
+                for table, versions in replaced.items():
+                    if not _delete(connection, table, versions):
+                        raise _VersionMismatchError
+                for statement, rows in inserted.items():
+                    connection.execute(statement, rows)
         except (_VersionMismatchError, self.driver.IntegrityError):
             return False
         return True
 
     def delete(self, table: str, id: str, version: int) -> bool:
         with self.transaction() as connection:
-            return _delete(connection, table, id, version)
+            return _delete(connection, table, [(id, version)])
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
         rows = _table(table)
@@ -236,31 +264,20 @@ class SQLBackend(SQLConnections):
             connection.execute(rows.delete().where(rows.c._id.in_(ids)))
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
-        rows = _table(table)
-        keys = [_column(query.order), rows.c._id] if query.order else [rows.c._id]
-        where = _where(rows, query)
-        if query.order:
-            where.append(keys[0].is_not(None))
+        conditions, values = _split(query)
+        after = None
         if query.after is not None:
-            value, id = map(_parameter, query.after)
-            after = operator.lt if query.reverse else operator.gt
-            if query.order:
-                # The two conditions are redundant, but MySQL can only use the index with the first
-                # form, and PostgreSQL only with the second.
-                where.append(keys[0] <= value if query.reverse else keys[0] >= value)
-                where.append(after(sa.tuple_(*keys), sa.tuple_(value, id)))
-            else:
-                where.append(after(rows.c._id, id))
-        order = [key.desc() if query.reverse else key for key in keys]
-        statement = rows.select().where(*where).order_by(*order).limit(query.limit)
+            values["value"], values["id"] = query.after
+            after = type(values["value"])
+        statement = _search_statement(table, conditions, query.order, query.reverse, after)
         with self.connect() as connection:
-            return [StoredRow(*row) for row in connection.execute(statement).all()]
+            rows = connection.execute(statement, {**values, "limit": query.limit}).all()
+        return [StoredRow(*row) for row in rows]
 
     def count(self, table: str, query: RowQuery) -> int:
-        rows = _table(table)
-        statement = sa.select(sa.func.count()).select_from(rows).where(*_where(rows, query))
+        conditions, values = _split(query)
         with self.connect() as connection:
-            return int(connection.scalar(statement))
+            return int(connection.scalar(_count_statement(table, conditions), values))
 
     def purge(self, table: str, now: int) -> bool:
         rows = _table(table)
@@ -278,8 +295,8 @@ def _column(name: str, of: type = object) -> sa.ColumnClause[Any]:
     return sa.column(sa.quoted_name(name, True), PARAMETER_TYPES.get(of))
 
 
-def _parameter(value: object) -> sa.BindParameter[Any]:
-    return sa.literal(value, PARAMETER_TYPES.get(type(value)))
+def _parameter(name: str, of: type) -> sa.BindParameter[Any]:
+    return sa.bindparam(name, type_=PARAMETER_TYPES.get(of))
 
 
 @lru_cache(1024)
@@ -288,7 +305,7 @@ def _table(name: str, fields: tuple[tuple[str, type], ...] = ()) -> sa.TableClau
     return sa.table(sa.quoted_name(name, True), *columns)
 
 
-# Reusing a statement saves SQLAlchemy from computing its cache key again.
+# Building a statement and its cache key costs more than running it, so statements are reused.
 
 
 @lru_cache(1024)
@@ -297,36 +314,72 @@ def _insert_statement(table: str, fields: tuple[tuple[str, type], ...]) -> sa.In
 
 
 @lru_cache(1024)
-def _delete_statement(table: str) -> sa.Delete:
+def _delete_statements(table: str) -> tuple[sa.Delete, sa.Delete]:
+    """Return the statements that delete one row and several rows, if their versions match."""
     rows = _table(table)
-    id, version = sa.bindparam("id", type_=sa.String), sa.bindparam("version", type_=sa.BigInteger)
-    return rows.delete().where(rows.c._id == id, rows.c._version == version)
-
-
-def _write(connection: sa.Connection, write: RowWrite) -> None:
-    row = write.row
-    # Delete and reinsert the row, which also clears any columns added by other nodes.
-    if write.version and not _delete(connection, write.table, row.id, write.version):
-        raise _VersionMismatchError
-    fields = tuple((name, type(value)) for name, value in write.fields.items())
-    values = zip(
-        ROW_COLUMNS, (row.id, row.version, row.created, row.expires, row.data), strict=True
+    id, version, delete = rows.c._id, rows.c._version, rows.delete()
+    return (
+        delete.where(id == sa.bindparam("id"), version == sa.bindparam("version")),
+        # Only the first condition can use the index.
+        delete.where(
+            id.in_(sa.bindparam("ids")), sa.tuple_(id, version).in_(sa.bindparam("pairs"))
+        ),
     )
-    connection.execute(_insert_statement(write.table, fields), {**dict(values), **write.fields})
 
 
-def _delete(connection: sa.Connection, table: str, id: str, version: int) -> bool:
-    return connection.execute(_delete_statement(table), {"id": id, "version": version}).rowcount > 0
+def _delete(connection: sa.Connection, table: str, versions: Sequence[tuple[str, int]]) -> bool:
+    one, several = _delete_statements(table)
+    # MySQL may scan the table for a list of IDs, and would then wait for unrelated rows.
+    if len(versions) == 1 or connection.dialect.name == "mysql":
+        result = connection.execute(one, [{"id": id, "version": each} for id, each in versions])
+    else:
+        result = connection.execute(several, {"ids": [id for id, _ in versions], "pairs": versions})
+    return result.rowcount == len(versions)
 
 
-def _where(rows: sa.TableClause, query: RowQuery) -> list[sa.ColumnElement[bool]]:
-    found = [rows.c._expires > query.now]
-    for condition in query.conditions:
-        field, value = _column(condition.field), condition.value
-        if value is None:
-            found.append(field.is_(None))
-        elif condition.operator == "in":
-            found.append(_column(condition.field, type(value[0])).in_(value))
-        else:
-            found.append(OPERATORS[condition.operator](field, _parameter(value)))
+def _split(query: RowQuery) -> tuple[_Conditions, dict[str, Any]]:
+    """Separate the shape of a query's conditions from their values."""
+    shape, values = [], dict[str, Any](now=query.now)
+    for number, each in enumerate(query.conditions):
+        values[f"value_{number}"] = each.value
+        example = each.value[0] if each.operator == "in" else each.value
+        shape.append((each.field, each.operator, type(example)))
+    return tuple(shape), values
+
+
+def _where(rows: sa.TableClause, conditions: _Conditions) -> list[sa.ColumnElement[bool]]:
+    found = [rows.c._expires > _parameter("now", int)]
+    for number, (name, operator_name, of) in enumerate(conditions):
+        field, value = _column(name, of), _parameter(f"value_{number}", of)
+        found.append(field.is_(None) if of is NoneType else OPERATORS[operator_name](field, value))
     return found
+
+
+@lru_cache(1024)
+def _count_statement(table: str, conditions: _Conditions) -> sa.Executable:
+    rows = _table(table)
+    return sa.select(sa.func.count()).select_from(rows).where(*_where(rows, conditions))
+
+
+@lru_cache(1024)
+def _search_statement(
+    table: str, conditions: _Conditions, order: str, reverse: bool, after: type | None
+) -> sa.Executable:
+    """Return a search. `after` is the type of the cursor's sort value, if there is a cursor."""
+    rows = _table(table)
+    keys = [_column(order), rows.c._id] if order else [rows.c._id]
+    where = _where(rows, conditions)
+    if order:
+        where.append(keys[0].is_not(None))
+    if after is not None:
+        value, id = _parameter("value", after), _parameter("id", str)
+        follows = operator.lt if reverse else operator.gt
+        if order:
+            # The two conditions are redundant, but MySQL can only use the index with the first
+            # form, and PostgreSQL only with the second.
+            where.append(keys[0] <= value if reverse else keys[0] >= value)
+            where.append(follows(sa.tuple_(*keys), sa.tuple_(value, id)))
+        else:
+            where.append(follows(rows.c._id, id))
+    found = rows.select().where(*where).order_by(*(key.desc() if reverse else key for key in keys))
+    return found.limit(sa.bindparam("limit", type_=sa.Integer))

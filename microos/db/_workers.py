@@ -8,6 +8,9 @@ The overhead of `trio.to_thread` exceeds the cost of a SQLite read. In this pool
 reports its result and immediately starts the next job, without waiting for the event loop.
 Signaling completion through a pipe saves one event loop iteration, which reduces latency when only
 one request is in flight.
+
+Jobs of the same kind that are waiting together run as one batch, in the manner of a group commit.
+Nothing is delayed to form a batch, so a lone request is as fast as without batching.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import os
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -28,19 +31,26 @@ from microos.errors import OverloadedError
 
 R = TypeVar("R")
 
+BATCH_MAX = 64
+"""The maximum number of jobs in a batch."""
+
+Batch = Callable[[list[Any]], Sequence[Any]]
+"""Takes the items of several jobs, and returns a result or an exception for each of them."""
+
 
 class _DatabaseJob:
     """A function to run, and eventually its result or exception."""
 
-    __slots__ = ("done", "error", "function", "has_ended", "result")
+    __slots__ = ("batch", "done", "function", "has_ended", "item", "result")
 
-    def __init__(self, function: Callable[[], Any]) -> None:
+    def __init__(self, function: Callable[[], Any], batch: Batch | None, item: object) -> None:
         self.function = function
+        self.batch = batch
+        self.item = item
         self.has_ended = False
         self.done = trio.Event()
         """Set when the job finishes, unless its completion is signaled through the pipe."""
         self.result: Any = None
-        self.error: Exception | None = None
 
 
 class DatabaseThreadPool:
@@ -71,17 +81,25 @@ class DatabaseThreadPool:
         size = self._running + self.waiting
         return QueueStatistics(name, size, self._threads, "wait", self._abandoned)
 
-    async def run(self, function: Callable[[], R]) -> R:
+    async def run(
+        self, function: Callable[[], R], batch: Batch | None = None, item: object = None
+    ) -> R:
         """Run a function in a worker thread and return its result.
 
         If the caller is cancelled, the function either never starts or runs to completion.
+
+        Args:
+            batch: Runs instead of `function` if other jobs with an equal `batch` are waiting.
+            item: Represents this job in the batch.
         """
-        job = _DatabaseJob(function)
+        job = _DatabaseJob(function, batch, item)
         if self._first is None:
             self._first = job
         with self._lock:
+            needs_thread = self._running < self._threads and not (
+                batch is not None and any(each.batch == batch for each in self._waiting)
+            )
             self._waiting.append(job)
-            needs_thread = self._running < self._threads
             self._running += needs_thread
         try:
             if needs_thread:
@@ -94,11 +112,11 @@ class DatabaseThreadPool:
             if self._first is job:
                 self._first = None
             if not job.has_ended:
-                with suppress(ValueError):  # The job has already started.
+                with self._lock, suppress(ValueError):  # The job has already started.
                     self._waiting.remove(job)
                     self._abandoned += 1
-        if job.error is not None:
-            raise job.error
+        if isinstance(job.result, Exception):
+            raise job.result
         result: R = job.result
         return result
 
@@ -126,14 +144,31 @@ class DatabaseThreadPool:
                 if not self._waiting:
                     self._running -= 1
                     return
-                job = self._waiting.popleft()
+                jobs = [self._waiting.popleft()]
+                if (batch := jobs[0].batch) is not None:
+                    jobs += [each for each in self._waiting if each.batch == batch][: BATCH_MAX - 1]
+                    for job in jobs[1:]:
+                        self._waiting.remove(job)
+            results: Sequence[Any]
             try:
-                job.result = job.function()
+                if batch is None or len(jobs) == 1:
+                    results = [jobs[0].function()]
+                else:
+                    results = batch([job.item for job in jobs])
             except Exception as error:
-                job.error = error
-            job.has_ended = True
-            if job is self._first:
-                os.write(self._input, b"\0")
-            else:
+                results = [error] * len(jobs)
+            others = []
+            for job, result in zip(jobs, results, strict=True):
+                job.result, job.has_ended = result, True
+                if job is self._first:
+                    os.write(self._input, b"\0")
+                else:
+                    others.append(job)
+            if others:
                 with suppress(trio.RunFinishedError):
-                    token.run_sync_soon(job.done.set)
+                    token.run_sync_soon(_wake, others)
+
+
+def _wake(jobs: list[_DatabaseJob]) -> None:
+    for job in jobs:
+        job.done.set()

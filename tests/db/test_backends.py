@@ -23,9 +23,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos.db._backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
-from microos.db._database import Database
+from microos.db._database import Database, WriteRequest
 from microos.db._messages import SearchRequest, SearchResponse, TableDefinition
-from microos.errors import ConflictError, LimitError, RejectedError
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
 from tests.servers.databases import running
 
 THREADS = 4
@@ -406,3 +412,63 @@ def test_batched_writes_are_atomic(database: Database) -> None:
     assert ids(database, schema) == ["a", "b"]
     database.backend.remove("together", ["b", "c"])
     assert ids(database, schema) == ["a"]
+
+
+def test_each_request_in_a_batch_has_its_own_outcome(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not database.has_batches:
+        pytest.skip("this database has no batches")
+    schema, backend = TableDefinition("batches", {"n": "integer"}), database.backend
+    write, commits = backend.write, list[int]()
+
+    def request(id: str, n: object, mode: Any = "put", version: int | None = None) -> WriteRequest:
+        return WriteRequest(
+            schema, id, msgspec.json.encode({"n": n}).decode(), mode, version, None, ()
+        )
+
+    def outcomes(*requests: WriteRequest) -> list[type]:
+        return [type(each) for each in database.write_batch(requests)]
+
+    def stored() -> list[object]:
+        rows = database.read_batch([(schema, id) for id in "abcd"])
+        return [
+            msgspec.json.decode(row.data)["n"] if isinstance(row, StoredRow) else row
+            for row in rows
+        ]
+
+    def counting(writes: Any) -> bool:
+        commits.append(len(writes))
+        return write(writes)
+
+    monkeypatch.setattr(backend, "write", counting)
+    version = put(database, schema, "a", {"n": 0})
+    put(database, schema, "b", {"n": 0})
+    assert outcomes(
+        request("a", 1, version=version),
+        request("a", 2, version=version),
+        request("b", 1),
+        request("c", None),
+        request("d", "text"),
+    ) == [int, ConflictError, int, int, RejectedError]
+    assert (stored(), commits) == ([1, 1, None, None], [1, 1, 3])
+    # Only the database notices this conflict, and rolls the whole batch back.
+    assert outcomes(request("a", 3), request("b", 3, "create")) == [int, ConflictError]
+    assert stored()[:2] == [3, 1]
+    rows = [RowWrite("batches", StoredRow(id, 1, 1, NEVER, "{}"), {}, version) for id in "ab"]
+    assert not write(rows)
+    found, missing = database.read_batch([(schema, "a"), (TableDefinition("absent"), "a")])
+    assert (type(found), type(missing)) == (StoredRow, RejectedError)
+
+    # An uncertain commit is never repeated, and an outage costs only one more attempt.
+    for kind, attempts in ((UncertainError, [2]), (UnavailableError, [2, 1])):
+
+        def failing(writes: Any) -> bool:
+            commits.append(len(writes))
+            raise OSError
+
+        commits.clear()
+        monkeypatch.setattr(backend, "write", failing)
+        monkeypatch.setattr(backend, "classify_error", lambda _, kind=kind: kind)
+        assert outcomes(request("a", 4), request("b", 4)) == [OSError, OSError]
+        assert commits == attempts

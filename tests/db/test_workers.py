@@ -6,6 +6,7 @@ import threading
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import OverloadedError
@@ -95,3 +96,32 @@ async def test_a_function_runs_after_the_process_has_hit_its_thread_limit(
     with trio.fail_after(5.0):
         assert await workers.run(lambda: 2) == 2
     assert workers.waiting == 0
+
+
+async def test_waiting_jobs_of_one_kind_run_as_a_batch() -> None:
+    workers, release = DatabaseThreadPool(1), threading.Event()
+    batches, results = list[list[int]](), dict[int, object]()
+
+    def double(items: list[int]) -> list[object]:
+        batches.append(items)
+        return [2 * item if item else KeyError() for item in items]
+
+    async def submit(item: int) -> None:
+        try:
+            results[item] = await workers.run(lambda: -1, double, item)
+        except KeyError:
+            results[item] = "failed"
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(workers.run, release.wait)
+        await wait_all_tasks_blocked()
+        for item in range(3):
+            nursery.start_soon(submit, item)
+        async with trio.open_nursery() as cancelled:
+            cancelled.start_soon(submit, 3)
+            await wait_all_tasks_blocked()
+            cancelled.cancel_scope.cancel()
+        release.set()
+
+    assert [sorted(each) for each in batches] == [[0, 1, 2]]
+    assert results == {0: "failed", 1: 2, 2: 4}
