@@ -45,14 +45,19 @@ PARAMETER_TYPES: Mapping[type, sa.types.TypeEngine[Any]] = {
 
 # Strings must compare by code point. In MySQL, the table's collation takes care of that.
 COLUMN_TYPES: Mapping[FieldKind, Mapping[str, str]] = {
-    kind: dict(zip(("sqlite", "postgresql", "mysql"), types, strict=True))
-    for kind, types in dict[FieldKind, tuple[str, str, str]](
-        text=("text", 'text COLLATE "C"', f"varchar({limits.DB_STRING_LENGTH})"),
-        integer=("integer", "bigint", "bigint"),
-        float=("real", "double precision", "double"),
-        boolean=("boolean", "boolean", "tinyint"),
-        time=("timestamp", "timestamp with time zone", "datetime(6)"),
-    ).items()
+    "text": {
+        "sqlite": "text",
+        "postgresql": 'text COLLATE "C"',
+        "mysql": f"varchar({limits.DB_STRING_LENGTH})",
+    },
+    "integer": {"sqlite": "integer", "postgresql": "bigint", "mysql": "bigint"},
+    "float": {"sqlite": "real", "postgresql": "double precision", "mysql": "double"},
+    "boolean": {"sqlite": "boolean", "postgresql": "boolean", "mysql": "tinyint"},
+    "time": {
+        "sqlite": "timestamp",
+        "postgresql": "timestamp with time zone",
+        "mysql": "datetime(6)",
+    },
 }
 
 # These collations don't ignore trailing spaces. Each server ignores the other's comment.
@@ -240,7 +245,7 @@ class SQLBackend(SQLConnections):
             # Delete and reinsert the row, which also clears any columns added by other nodes.
             if write.version:
                 replaced.setdefault(write.table, []).append((write.row.id, write.version))
-            fields = tuple((name, type(value)) for name, value in write.fields.items())
+            fields: Any = tuple((name, type(value)) for name, value in write.fields.items())
             values = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True), **write.fields)
             inserted.setdefault(_insert_statement(write.table, fields), []).append(values)
         try:
@@ -265,7 +270,7 @@ class SQLBackend(SQLConnections):
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         conditions, values = _split(query)
-        after = None
+        after: Any = None
         if query.after is not None:
             values["value"], values["id"] = query.after
             after = type(values["value"])

@@ -10,7 +10,8 @@ import sqlalchemy
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
-import microos
+import microos.db
+import microos.trace
 from microos import ConflictError, RejectedError
 from tests.behavior.app import App
 
