@@ -81,7 +81,7 @@ class SearchEngineBackend:
         self._prefix = f"{name}-"
         self._threads = threads
         self._last_read = threading.local()
-        """By table, the guards of the rows that this thread last read, which it often writes next."""
+        """By table, the guards of the rows that this thread last read and may write next."""
         self._client = self._new_client(self._address, threads)
 
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
