@@ -122,10 +122,11 @@ def _load_kv(node: Node) -> Callable[[], Kv]:
             from microos.kv._engine_bucket import BucketEngines
 
             engines = BucketEngines(kernel, driver)
+            durable.machine.require_embedded = engines.require_embedded
         if settings.ring.participate:
             from microos.kv._gateway import StoreGateway
 
-            StoreGateway(kernel, driver, durable.declared, engines)
+            StoreGateway(kernel, driver, durable)
         return Kv(kernel, driver, durable, node._losses, settings.kv.timeout, engines)
 
     return create

@@ -339,6 +339,7 @@ class DurableStore:
     def _require(self, operation: str, buckets: Iterable[str]) -> None:
         for bucket in dict.fromkeys(buckets):
             self._kernel.access.require(operation, bucket)
+            self.machine.require_embedded(bucket)
 
     def _authorize_read(self, request: DurableReadRequest) -> None:
         match request:

@@ -20,6 +20,7 @@ Invariants:
 """
 
 from itertools import islice, takewhile
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
@@ -118,6 +119,8 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     name = "durable buckets"
 
     def __init__(self) -> None:
+        self.require_embedded: Callable[[str], None] = lambda bucket: None
+        """Rejects an untrusted client's request for a bucket that is on an external engine."""
         self.load(_DurableSnapshot())
 
     def load(self, state: _DurableSnapshot) -> None:
@@ -147,6 +150,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
             return super().authorize(command, access)
         for bucket in dict.fromkeys(bucket_of(name) for name, _ in command.items):
             access.require("kv.write", bucket)
+            self.require_embedded(bucket)
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]

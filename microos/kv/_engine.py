@@ -20,9 +20,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from random import Random
 from typing import Annotated, Any
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 import trio
@@ -52,6 +54,12 @@ WORKERS = 4
 
 SCAN_WORKERS = 2
 """Scans are slow, so they have their own threads and never delay other operations."""
+
+SLOW_LISTING = 1.0
+LISTING_REUSE = 20.0
+"""Listing the buckets takes a pass over all keys, and the console does it every few seconds. The
+result of a pass that took over `SLOW_LISTING` seconds is reused for `LISTING_REUSE` times as long.
+"""
 
 _Key = Annotated[bytes, Meta(min_length=1, max_length=limits.KV_KEY_MAX)]
 _Prefix = Annotated[bytes, Meta(max_length=limits.KV_KEY_MAX)]
@@ -128,6 +136,8 @@ class BucketEngine:
         self.backend = open_bucket_backend(setting, url, kernel.settings.kv.timeout)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
+        self._listing: tuple[list[bytes], float] = ([], -inf)
+        """The names of the buckets, and the time until which they may be reused."""
         self._is_closed = False
         self._has_reported_eviction = False
         kernel.tasks.on_start(self._run_workers)
@@ -240,7 +250,9 @@ class BucketEngine:
         while (job := self._scans.get()) is not None:
             outcome: object
             try:
-                outcome = self._scan(job) if job.ticket.pop(0, False) else []
+                if not job.ticket.pop(0, False):
+                    continue
+                outcome = self._scan(job) if job.request.bucket else self._list_buckets()
             except MicroosError as error:
                 outcome = error
             except Exception as error:
@@ -251,16 +263,31 @@ class BucketEngine:
     def _scan(self, job: _Job) -> list[bytes]:
         """Return a page of keys. Engines list keys in no order, so each page takes a full pass."""
         request: EngineScan = job.request
-        head = _prefix_of(request.bucket) if request.bucket else b""
+        head = _prefix_of(request.bucket)
         found: set[bytes] = set()
         for names in self.backend.scan(head + request.prefix):
             if job.is_abandoned:
                 break
-            keys = (name[len(head) :] for name in names) if head else map(_bucket_of, names)
-            found.update(key for key in keys if key > request.after)
+            found.update(key for name in names if (key := name[len(head) :]) > request.after)
             if len(found) > 2 * request.limit:
                 found = set(sorted(found)[: request.limit])
         return sorted(found)[: request.limit]
+
+    def _list_buckets(self) -> list[bytes]:
+        """Finish the pass even if the caller gives up, so that the next caller can reuse it."""
+        (buckets, expiry), started = self._listing, time.monotonic()
+        if started < expiry:
+            return buckets
+        found: set[bytes] = set()
+        for names in self.backend.scan(b""):
+            if self._is_closed:
+                raise stopped_error()
+            if len(found) < limits.KV_ENGINE_RELAYED_PAGE:
+                found.update(name.partition(b":")[0] for name in names)
+        buckets = [unquote_to_bytes(name) for name in found]
+        if (duration := time.monotonic() - started) > SLOW_LISTING:
+            self._listing = buckets, time.monotonic() + LISTING_REUSE * duration
+        return buckets
 
     def _internal_error(self, error: Exception, is_read: bool) -> MicroosError:
         kind = UnavailableError if is_read else UncertainError
@@ -291,10 +318,6 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
 def _prefix_of(bucket: str) -> bytes:
     """Return the start of a bucket's names, which have the conventional form `BUCKET:KEY`."""
     return bucket.encode().replace(b"%", b"%25").replace(b":", b"%3A") + b":"
-
-
-def _bucket_of(name: bytes) -> bytes:
-    return name.partition(b":")[0].replace(b"%3A", b":").replace(b"%25", b"%")
 
 
 def open_bucket_backend(setting: str, url: str, timeout: float) -> BucketBackend:

@@ -32,7 +32,7 @@ from microos._cluster.combiner import CONTENDED
 from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.data_path.calls import DataPath
 from microos._cluster.kernel import Kernel
-from microos._security.access import RESERVED_PREFIXES
+from microos._security.access import RESERVED_PREFIXES, actor
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -63,7 +63,7 @@ T = TypeVar("T")
 _logger = logging.getLogger("microos.kv")
 
 WATCH_BACKOFF = Backoff(0.005, 0.5)
-"""The delays between a watch's polls. They start short, because `cached` waits for loads this way."""
+"""The delays between a watch's polls. They start short, because `cached` watches its claims."""
 
 
 class RelayedFailure(msgspec.Struct, frozen=True, array_like=True):
@@ -118,8 +118,8 @@ class BucketEngines:
         return self.engine_of(bucket) is not None
 
     def require_embedded(self, bucket: str) -> None:
-        """Reject the request of an untrusted client that expects an external bucket in the ring."""
-        if self.is_external(bucket):
+        """Reject an untrusted client that looks for an external bucket in the cluster."""
+        if (acting := actor.get()) is not None and acting.client and self.is_external(bucket):
             raise RejectedError(
                 f"the members store bucket {bucket!r} on an external engine; give this client the "
                 "same kv.backend and kv.backends settings, with `member` in place of each URL",

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -32,7 +32,7 @@ from microos._security.access import on_behalf_of
 from microos.errors import MicroosError, OverloadedError, RemoteProtocolError, UnauthorizedError
 from microos.kv._coordinator import ENDPOINTS, BeginOperation
 from microos.kv._driver import StoreDriver
-from microos.kv._durable_machine import DurableNames
+from microos.kv._durable import DurableStore
 from microos.kv._ring_bucket import durable_bucket_error, find_buckets
 from microos.ring.core import StoreCore
 from microos.ring.entry import (
@@ -73,9 +73,6 @@ from microos.ring.messages import (
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
-if TYPE_CHECKING:
-    from microos.kv._engine_bucket import BucketEngines
-
 BUDGET_MAX_MS = 3_600_000
 """An operation ends after this many milliseconds, however long the client is prepared to wait."""
 
@@ -83,18 +80,12 @@ BUDGET_MAX_MS = 3_600_000
 class StoreGateway:
     """Serves the in-memory store to untrusted clients."""
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        driver: StoreDriver,
-        durable: DurableNames,
-        engines: BucketEngines | None,
-    ) -> None:
-        self._engines = engines
+    def __init__(self, kernel: Kernel, driver: StoreDriver, durable: DurableStore) -> None:
         self._kernel = kernel
         self._access = kernel.access
         self._driver = driver
-        self._durable = durable
+        self._durable = durable.declared
+        self._require_embedded = durable.machine.require_embedded
         self._load: dict[NodeId, int] = {}
         """The weight of each machine's running operations, in the units of `KV_OPERATIONS_MAX`."""
         self._handlers: dict[type, Callable[[Any, IncomingCall], Any]] = {
@@ -122,8 +113,7 @@ class StoreGateway:
         bucket = bucket_of(name)
         for operation in operations:
             self._access.require(operation, bucket)
-        if self._engines is not None:
-            self._engines.require_embedded(bucket)
+        self._require_embedded(bucket)
         if bucket in self._durable.names:
             raise durable_bucket_error(bucket)
         return _slot_of(name)
@@ -194,8 +184,7 @@ class StoreGateway:
                 return lambda core, now: core.put(slot, name, value, now=now, **options)
             case DelegatedScan(prefix, after):
                 self._access.require("kv.read", bucket := bucket_of(prefix, is_prefix=True))
-                if self._engines is not None:
-                    self._engines.require_embedded(bucket)
+                self._require_embedded(bucket)
                 return lambda core, now: core.scan(
                     prefix, after, deadline=options["deadline"], now=now
                 )

@@ -277,6 +277,21 @@ class Kv(Handle):
         claims = self.bucket(name, bytes, evict=self._is_external(name))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
+    def _ends_of_move(
+        self, name: str, to_engine: bool, durable: bool
+    ) -> tuple[Bucket[Any], Bucket[Any]]:
+        """Return the source and the destination for moving an external bucket's keys."""
+        if self._engines is None or not self._engines.is_external(name):
+            raise RejectedError(
+                f"node {self._kernel.name!r} has no external engine for bucket {name!r}; run the "
+                "command on a node whose kv.backend or kv.backends setting names one"
+            )
+        options = BucketOptions(name, Any, None, "quorum", self._timeout)
+        was_durable = name in self._durable.declared.names
+        embedded = self._embedded_bucket(options, was_durable or (durable and not to_engine))
+        external = self._engines.bucket(options, was_durable and to_engine)
+        return (embedded, external) if to_engine else (external, embedded)
+
     def _internal_bucket(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
         """Return one of the platform's own buckets, which `bucket` can't access. Thread-safe."""
         options = BucketOptions(name, type, ttl, "quorum", self._timeout)

@@ -481,7 +481,7 @@ RAW_REQUESTS: list[Probe] = [
 SCOPE_ONLY = """
     account.create account.update account.disable account.delete token.rotate restore backup leave
     cluster.list cluster.token cluster.revoke cluster.rotate cluster.secret console ring
-    ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
+    kv.move ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate view.cluster view.overview view.metrics view.changes view.service_map

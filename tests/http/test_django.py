@@ -32,6 +32,7 @@ import microos
 from microos import aio, blocking
 from microos.http.django import MicroosCache, SessionStore
 from microos.service._current import using_node
+from tests.servers.caches import CACHES, private
 from tests.http.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
 
@@ -62,17 +63,23 @@ def project() -> Iterator[None]:
     params=[
         "client",
         *(pytest.param(r, marks=pytest.mark.matrix) for r in ("member", "untrusted")),
+        *(pytest.param(engine, marks=pytest.mark.srv) for engine in ("redis", "memcached")),
     ],
 )
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
     with ExitStack() as stack:
         stack.enter_context(patch("microos._node.open.CONNECT_TIMEOUT", TIMEOUT))
         tokens = {"bootstrap": "tokens"} if request.param == "untrusted" else {}
-        found = stack.enter_context(blocking.open(settings=SETTINGS.replace(**tokens)))
+        base = SETTINGS
+        if request.param in CACHES:
+            base = base.replace(
+                kv={"backend": private(request.getfixturevalue(f"{request.param}_url"))}
+            )
+        found = stack.enter_context(blocking.open(settings=base.replace(**tokens)))
         found.wait_ready(TIMEOUT)
         if request.param != "member":
             token = found.auth.cluster.create_join_token(client=True) if tokens else None
-            settings = SETTINGS.replace(client=True, join_token=token, seeds=[found.address])
+            settings = base.replace(client=True, join_token=token, seeds=[found.address])
             found = stack.enter_context(blocking.open(settings=settings))
             found.wait_ready(TIMEOUT)
         with using_node(found):

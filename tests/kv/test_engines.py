@@ -2,32 +2,69 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
-from uuid import uuid4
 
 import pytest
+import trio
 
 import microos
+from microos import blocking
+from microos._admin.registry import AdminCaller, operations
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    RejectedError,
+    SettingsError,
+    UnauthorizedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.kv._engine import EngineRead, EngineScan, EngineWrite
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.kv.test_backends import conform
-from tests.servers.caches import CACHES
+from tests.proc.processes import free_port
+from tests.servers.caches import CACHES, connect, private, running_cache, running_redis_cluster
+from tests.servers.databases import PASSWORD
 
 pytestmark = pytest.mark.srv
 
 
-def private(url: str) -> str:
-    """Return a URL under which a shared server is empty."""
-    return f"{url}?prefix={uuid4().hex}:"
-
-
 @asynccontextmanager
-async def opened(**kv: Any) -> AsyncIterator[microos.Node]:
-    async with microos.open(settings=SETTINGS.replace(kv=kv)) as node:
+async def opened(kv: dict[str, Any], **settings: Any) -> AsyncIterator[microos.Node]:
+    async with microos.open(settings=SETTINGS.replace(kv=kv, **settings)) as node:
         await node.wait_ready(PATIENCE)
         yield node
+
+
+async def until(condition: Callable[[], object]) -> None:
+    with trio.fail_after(PATIENCE):
+        while not condition():  # noqa: ASYNC110 - the servers can only be polled
+            await trio.sleep(0.01)
+
+
+async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
+    """Run an admin operation, and return its result or the last item that it streams."""
+    items: list[Any] = []
+
+    async def collect(item: Any) -> None:
+        items.append(item)
+
+    kernel = node._kernel
+    caller = AdminCaller(node, kernel.runtime.clock, kernel.access, PATIENCE, send=collect)
+    result = await operations()[name].invoke(caller, arguments)
+    return items[-1] if items else result
+
+
+def engine_of(node: microos.Node, bucket: str = "any") -> Any:
+    assert node.kv._engines is not None
+    return node.kv._engines.engine_of(bucket)
 
 
 @pytest.fixture(params=CACHES)
@@ -36,8 +73,308 @@ def url(request: pytest.FixtureRequest) -> str:
 
 
 async def test_buckets_on_an_engine_conform(url: str) -> None:
-    async with opened(backend=url) as node:
+    async with opened({"backend": url}) as node:
+        engine_of(node).page_max = 128
         await conform(partial(node.kv.bucket, durable=url.startswith("redis")))
 
         assert await node.kv.buckets() == ["a:b", "others", "things"]
         assert node.kv.statistics().entries == (await node.kv.durable_usage()).keys == 0
+        largest = bytes(2**20 - 8)
+        await node.kv.bucket("large", bytes).put("k", largest)
+        assert await node.kv.bucket("large", bytes).get("k") == largest
+        with pytest.raises(RejectedError, match="the version argument is not supported"):
+            await node.kv.bucket("things").put("k", 1, version=1)
+
+        await admin(node, "kv.put", bucket="tools", key="k", value=1)
+        assert (await admin(node, "kv.get", bucket="tools", key="k")).value == 1
+        assert [each.key for each in (await admin(node, "kv.keys", bucket="tools")).entries] == [
+            "k"
+        ]
+        assert "put tools" in {span.name for span in node._kernel.telemetry.recorder.spans()}
+
+
+async def test_updates_do_not_postpone_the_expiry(url: str) -> None:
+    async with opened({"backend": url}) as node:
+        hits = node.kv.bucket("hits", int)
+        await hits.put("k", 1, ttl=0.2)
+        with trio.fail_after(PATIENCE):
+            while await hits.incr("k") > 1:
+                pass
+
+
+async def test_the_most_specific_pattern_chooses_the_engine(redis_url: str) -> None:
+    first, second = private(redis_url), private(redis_url)
+    patterns = f"s*={first},shop.[a]*={second},shop.[a]=cluster"
+    kv = microos.Settings.load(environment={"MICROOS_KV__BACKENDS": patterns}).kv
+    table = {"s*": first, "shop.[a]*": second, "shop.[a]": "cluster"}
+    assert (
+        microos.Settings(kv={"backends": table}).kv
+        == microos.Settings(kv={"backends": kv.backends}).kv
+    )  # type: ignore[arg-type]
+
+    async with opened({"backend": first, "backends": kv.backends}) as node:
+        assert engine_of(node, "shop.a") is engine_of(node, "other") is not None
+        assert engine_of(node, "shop.[a]b") not in (engine_of(node, "other"), None)
+        assert engine_of(node, "shop.[a]") is engine_of(node, "microos.traces") is None
+
+
+async def test_an_unusable_backend_fails_at_startup(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def failure(url: str) -> str:
+        with pytest.raises((SettingsError, UnavailableError)) as raised:
+            async with opened({"backends": {"a*": url}}):
+                pass
+        assert "hunter2" not in str(raised.value)
+        assert str(raised.value).startswith("kv.backends")
+        return f"{raised.typename}: {raised.value}"
+
+    monkeypatch.setattr("microos._cluster.engines.STARTUP_PATIENCE", 0.0)
+    assert "the server rejected" in await failure(redis_url.replace(PASSWORD, "hunter2"))
+    assert "the server rejected" in await failure(redis_url.replace(f":{PASSWORD}@", ""))
+    assert "the server rejected" in await failure(redis_url.replace("/0", "/99"))
+    assert "invalid URL" in await failure(f"{redis_url}?retry_on_timeout=hunter2")
+    assert "invalid URL" in await failure("redis://:hunter2@host:port")
+    assert "invalid URL" in await failure("memcached://ann:hunter2@host")
+    assert "only an untrusted client" in await failure("member")
+    assert "SettingsError" in await failure("mongodb://:hunter2@host")
+    for scheme in ("valkey://:hunter2@", "memcached://"):
+        assert "UnavailableError" in await failure(f"{scheme}127.0.0.1:{free_port()}")
+    monkeypatch.setitem(sys.modules, "microos.kv._redis", None)
+    assert "requires the `redis` extra" in await failure(redis_url)
+
+
+async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
+    memcached_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running_cache("redis") as server, connect(server.url) as redis:
+        backends = {"accepted": f"{server.url}?durable=true", "cache": private(memcached_url)}
+        async with opened({"backend": server.url, "backends": backends}) as node:
+            stock = node.kv.bucket("stock", int, durable=True)
+            await stock.put("book", 1)
+            with pytest.raises(RejectedError, match="memcached never writes to disk"):
+                await node.kv.bucket("cache", durable=True).put("book", 1)
+
+            redis.config_set("maxmemory", 1)
+            with pytest.raises(LimitError, match="Redis is out of memory"):
+                await stock.incr("book")
+            await stock.delete("book")
+            for command, problem in (
+                ("CONFIG SET maxmemory 0 appendfsync everysec", "set `appendfsync always`"),
+                ("ACL SETUSER default -config|get", "CONFIG is disabled"),
+                ("CONFIG SET appendonly no", "no append-only file"),
+                ("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru", "it evicts keys"),
+            ):
+                redis.execute_command(*command.split())
+                for bucket in ("stock", "accepted"):
+                    engine_of(node, bucket).backend.probe()
+                with pytest.raises(RejectedError, match=problem) as raised:
+                    await stock.put("book", 2)
+                assert raised.value.reason == "not_durable"
+                await node.kv.bucket("accepted", durable=True).put("book", 2)
+
+    assert "evicts values when it is full" in caplog.text
+
+
+async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url: str) -> None:
+    kv = {"backend": private(redis_url), "backends": {"local": "cluster"}}
+    async with opened(kv, secret=None, bootstrap="tokens") as member:
+        token = await member.auth.cluster.create_join_token(client=True)
+        joining: Any = {"secret": None, "join_token": token, "client": True}
+        await member.kv.bucket("secret").put("k", 1)
+        await member.kv.bucket("prices").put("k", 1)
+        await member.kv._ends_of_move("was-durable", False, True)[1].put("k", 1)
+
+        async with opened({}, **joining) as unaware:
+            for name, durable in (("prices", False), ("prices", True), ("was-durable", True)):
+                bucket = unaware.kv.bucket(name, durable=durable)
+                for attempt in (partial(bucket.get, "k"), partial(bucket.put, "k", 2)):
+                    with pytest.raises(RejectedError, match="on an external engine"):
+                        await attempt()
+
+        async with opened({"backend": "member"}, **joining) as client:
+            await conform(client.kv.bucket)
+            with pytest.raises(RejectedError, match="in the cluster"):
+                await client.kv.bucket("local").get("k")
+
+            await member.auth.policy.allow("kv.read/prices", scope="")
+            await member.auth.policy.allow("kv.write/inbox", scope="")
+            await member.auth.policy.set_mode("enforce")
+            await until(lambda: client.auth.policy.mode == "enforce")
+            assert await client.kv.bucket("prices").get("k") == 1
+            assert await client.kv.buckets() == ["prices"]
+            with pytest.raises(UnauthorizedError):
+                await member.kv.bucket("secret").get("k")
+            # These bypass the client's own checks.
+            for request in (
+                EngineRead("secret", False, [b"k"]),
+                EngineRead("inbox", False, [b"k"]),
+                EngineRead("microos.traces", False, [b"k"]),
+                EngineScan("secret", False, b"", b"", 10),
+                EngineWrite("prices", False, [(b"k", None)], 0, None, False),
+            ):
+                with pytest.raises(UnauthorizedError):
+                    await engine_of(client).run(None, request, PATIENCE)
+            listing = EngineScan("", False, b"secret", b"", 10)
+            assert await engine_of(client).run(None, listing, PATIENCE) == [b"prices"]
+
+
+class Load:
+    """Increments counters concurrently, and checks that each increment counted at most once."""
+
+    def __init__(self, bucket: Any) -> None:
+        self.bucket = bucket
+        self.confirmed: Counter[str] = Counter()
+        self.uncertain: Counter[str] = Counter()
+        self.errors = 0
+        self._is_stopping = False
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        self._is_stopping = False
+        async with trio.open_nursery() as nursery:
+            for number in range(16):
+                nursery.start_soon(self._count, f"k{number % 12}")
+            await self.progress()
+            yield
+            await self.progress()
+            self._is_stopping = True
+
+    async def _count(self, key: str) -> None:
+        while not self._is_stopping:
+            try:
+                await self.bucket.incr(key)
+                self.confirmed[key] += 1
+            except (UnavailableError, UncertainError) as error:
+                self.errors += 1
+                self.uncertain[key] += isinstance(error, UncertainError)
+                await trio.sleep(0.01)
+
+    async def progress(self) -> None:
+        before = self.confirmed.copy()
+        await until(lambda: all(self.confirmed[f"k{n}"] > before[f"k{n}"] + 3 for n in range(12)))
+
+    async def check(self, *, may_lose: bool = False) -> None:
+        for key, count in self.confirmed.items():
+            stored = await self.bucket.get(key)
+            assert (0 if may_lose else count) <= stored <= count + self.uncertain[key]
+
+
+@pytest.mark.parametrize("name", ["redis", "valkey", "memcached"])
+async def test_buckets_survive_a_killed_server(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos._cluster.engines.PROBE_INTERVAL", 0.05)
+    with running_cache(name) as server:
+        async with opened({"backend": server.url}) as node:
+            load = Load(node.kv.bucket("hits", int, durable=name != "memcached"))
+            engines = node._kernel.engines
+
+            async with load.running():
+                server.stop()
+                await until(lambda: load.errors > 50 and next(engines.report())[2])
+                with pytest.raises(UnavailableError, match="check that the server is running"):
+                    await load.bucket.put("never", 1)
+                server.start()
+            await load.check(may_lose=name == "memcached")
+            await until(lambda: not next(engines.report())[2])
+
+            server.process.send_signal(signal.SIGSTOP)
+            with pytest.raises(UncertainError, match="the write may still be applied"):
+                await load.bucket.put("late", 1, timeout=1.0)
+            with pytest.raises(UnavailableError, match="didn't respond within"):
+                await load.bucket.get("never", timeout=0.05)
+            server.process.send_signal(signal.SIGCONT)
+            assert await load.bucket.get("never") is None
+
+
+async def test_dropped_connections_never_repeat_a_write(redis_cluster_url: str) -> None:
+    async with opened({"backend": private(redis_cluster_url)}) as node:
+        load = Load(node.kv.bucket("hits", int))
+        with connect(redis_cluster_url) as redis:
+            async with load.running():
+                with trio.fail_after(PATIENCE):
+                    while load.uncertain.total() < 10:
+                        redis.client_kill_filter(_type="normal")
+                        await trio.sleep(0.003)
+        await load.check()
+
+
+async def test_buckets_follow_a_resharding_and_a_failover() -> None:
+    with running_redis_cluster(replicas=1) as servers:
+        first, second, third, replica = (connect(server.url) for server in servers)
+        ids = [each.execute_command("CLUSTER", "MYID") for each in (first, second, third)]
+        async with opened({"backend": servers[0].url}) as node:
+            load = Load(node.kv.bucket("hits", int))
+            keys = {f"microos:kv:hits:k{n}" for n in range(12)}
+            slots = {first.execute_command("CLUSTER", "KEYSLOT", key): key for key in sorted(keys)}
+            slot = max(slots)
+            async with load.running():
+                second.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[2])
+                third.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[1])
+                port = second.get_connection_kwargs()["port"]
+                third.migrate("127.0.0.1", port, slots[slot], 0, 60_000, auth=PASSWORD)
+                await load.progress()
+                for each in (second, third, first):
+                    each.execute_command("CLUSTER", "SETSLOT", slot, "NODE", ids[1])
+            assert load.errors == 0
+            await load.check()
+
+            await until(lambda: replica.info()["master_link_status"] == "up")
+            offset = first.info()["master_repl_offset"]
+            await until(lambda: replica.info()["slave_repl_offset"] >= offset)
+            engine_of(node).backend.probe()
+            with pytest.raises(RejectedError, match="a failover can lose recent writes"):
+                await node.kv.bucket("stock", durable=True).put("book", 1)
+            servers[0].stop()
+            replica.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
+            async with load.running():
+                pass
+            await load.check()
+        for each in (first, second, third, replica):
+            each.close()
+
+
+@pytest.mark.parametrize("durable", [False, True])
+async def test_keys_move_in_both_directions_with_their_ttls(redis_url: str, durable: bool) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        external, embedded = node.kv._ends_of_move("carts", False, durable)
+        values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
+        await embedded.put_many(values)
+        await embedded.put("ttl", 1, ttl=1000.0)
+        await embedded.put("both", 1)
+        await external.put_many({"both": 2, b"\xff0": 0})
+
+        with pytest.raises(ConflictError, match="1 keys of 'carts' have another value"):
+            await admin(node, "kv.move", bucket="carts", destination="engine")
+        assert ([item async for item in embedded.scan()], await external.get("both")) == (
+            [("both", 1)],
+            2,
+        )
+        await admin(node, "kv.move", bucket="carts", destination="engine", overwrite=True)
+        assert await node.kv.bucket("carts").get_many([*values, "both"]) == {**values, "both": 1}
+
+        report = await admin(node, "kv.move", bucket="carts", destination="cluster")
+        assert (report.moved, [item async for item in external.scan()]) == (52, [])
+        assert await embedded.get_many(values) == values
+        expiring, lasting = await embedded.read("ttl"), await embedded.read("both")
+        assert expiring is not None
+        assert lasting is not None
+        assert (expiring.expires, lasting.expires) == (pytest.approx(1000.0, abs=PATIENCE), None)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_use_its_parents_connections(redis_url: str) -> None:
+    settings = SETTINGS.replace(kv={"backend": private(redis_url)})
+    with blocking.open(settings=settings) as node:
+        hits = node.kv.bucket("hits", int)
+        hits.incr("k")
+        if (child := os.fork()) == 0:
+            status = 1
+            try:
+                with pytest.raises(RuntimeError, match="belongs to a node in process"):
+                    hits.incr("k")
+                with blocking.open(settings=settings) as own:
+                    status = int(own.kv.bucket("hits", int).incr("k") != 2)
+            finally:
+                os._exit(status)
+
+        assert (os.waitpid(child, 0)[1], hits.incr("k")) == (0, 3)

@@ -320,6 +320,7 @@ WITH_OWN_TESTS = {
     # These need failed events.
     *(f"event {name}" for name in ("failing", "dead-letters", "retry-one", "skip", "discard")),
     *("task show", "task cancel", "task retry"),  # These need a task.
+    "kv move",  # Needs an external engine.
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.

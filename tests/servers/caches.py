@@ -19,6 +19,7 @@ from pathlib import Path
 from signal import SIGKILL
 from tempfile import TemporaryDirectory
 from typing import Any
+from uuid import uuid4
 
 from tests.proc.processes import eventually, free_port
 from tests.servers.databases import PASSWORD, Server
@@ -32,6 +33,11 @@ def connect(url: str) -> Any:
     import redis
 
     return redis.Redis.from_url(url, protocol=2)
+
+
+def private(url: str) -> str:
+    """Return a URL under which a shared server has no buckets yet."""
+    return f"{url}?prefix={uuid4().hex}:"
 
 
 def _ping(url: str) -> None:

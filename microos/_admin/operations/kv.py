@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
@@ -12,6 +12,8 @@ from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
+from microos._security.access import ADMIN
+from microos.errors import ConflictError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -253,6 +255,54 @@ async def delete(
         timeout=timeout,
     )
     return KeyWritten(bucket, key, str(version))
+
+
+class KeysMoved(Struct):
+    moved: int
+    conflicts: int
+
+
+@operation(
+    "kv.move",
+    scope=ADMIN,
+    confirm="all keys of {bucket} will be moved to the {destination}",
+    show="{moved} keys moved, {conflicts} conflicts",
+)
+async def move(
+    node: Node,
+    bucket: BucketName,
+    destination: Literal["engine", "cluster"],
+    *,
+    durable: bool = False,
+    overwrite: bool = False,
+    timeout: float,
+) -> AsyncIterator[KeysMoved]:
+    """Move a bucket's keys between the cluster and Redis or memcached.
+
+    DESTINATION is `engine` or `cluster`. In both directions, the node's kv.backend or kv.backends
+    setting must name the bucket's engine. Keys keep their TTLs but get new versions. Stop the
+    bucket's writers first. If the command is interrupted, run it again.
+
+    Args:
+        durable: Create a durable bucket in the cluster. This is implied if it was durable there.
+        overwrite: Replace keys that have another value at the destination. By default, they are
+            left in both places, and the command fails.
+
+    Examples:
+        microos kv move sessions engine
+        microos kv move stock cluster --durable
+    """
+    from microos.kv._move import move_keys
+
+    source, target = node.kv._ends_of_move(bucket, destination == "engine", durable)
+    conflicts = 0
+    async for moved, conflicts in move_keys(source, target, overwrite=overwrite, wait=timeout):
+        yield KeysMoved(moved, conflicts)
+    if conflicts:
+        raise ConflictError(
+            f"{conflicts} keys of {bucket!r} have another value in the {destination}, and were not "
+            "moved; stop all writers, and pass --overwrite to replace those values"
+        )
 
 
 class BucketSummary(Struct):

@@ -91,7 +91,7 @@ function KeyDetail({ path, entry }) {
         <dt>Version</dt>
         <dd class="mono">${version}</dd>
         <dt>Slot</dt>
-        <dd>${slot ?? "none (durable bucket)"}</dd>
+        <dd>${slot ?? (replicas.length ? "none (durable bucket)" : "none (external engine)")}</dd>
         <dt>Expires</dt>
         <dd>${expires == null ? "never" : `in ${formatSeconds(expires)}`}</dd>
       </dl>
@@ -102,11 +102,12 @@ function KeyDetail({ path, entry }) {
 function KeyTable({ path, entries, selected }) {
   const renderEntry = ({ key, slot, replicas }) => {
     const alive = replicas.filter(({ state }) => state === "alive").length;
+    const health = replicas.length ? `${alive} of ${replicas.length}` : "–";
     return html`
       <tr class="go ${key === selected ? "on" : ""}" key=${key}>
         <td><a class="cover mono break" href="#${path}/${encodeURIComponent(key)}">${key}</a></td>
-        <td class="n mid dim">${slot ?? "durable"}</td>
-        <td class="n ${alive < replicas.length ? "warn" : ""}">${alive} of ${replicas.length}</td>
+        <td class="n mid dim">${slot ?? (replicas.length ? "durable" : "external")}</td>
+        <td class="n ${alive < replicas.length ? "warn" : ""}">${health}</td>
       </tr>
     `;
   };
