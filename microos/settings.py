@@ -29,6 +29,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.fields import (
     DURATION,
     SECRET,
+    TABLES,
     URL,
     FieldValidationError,
     Section,
@@ -117,10 +118,9 @@ _Url = Annotated[str, URL, Meta(pattern="^(https?://.+)?$")]
 _Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
-_KV_BACKEND = r"((rediss?|valkeys?|memcached)://.+|cluster|member)"
-_KvBackend = Annotated[str, SECRET, Meta(pattern=f"^{_KV_BACKEND}?$")]
-_KvBackends = Annotated[tuple[Annotated[str, Meta(pattern=f"^[^=]+={_KV_BACKEND}$")], ...], SECRET]
 _Backend = Annotated[str, SECRET, Meta(pattern="^((redis|valkey|kafka)s?://.+)?$")]
+_KvBackend = Annotated[str, SECRET]
+_KvBackends = Annotated[tuple[str, ...], SECRET]
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
 _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
 
@@ -1170,7 +1170,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, SourcedValue]
                 path = name.removeprefix("config.").replace("__", ".")
                 assignments.append(f"{path}={value}")
                 continue
-            if get_origin(_FIELD_TYPES.get(name)) is tuple:
+            if name in TABLES or get_origin(_FIELD_TYPES.get(name)) is tuple:
                 value = tuple(seed for part in value.split(",") if (seed := part.strip()))
             elif name in ("data_dir", "secret", "join_token", "shutdown.drain_timeout"):
                 value = value or None
@@ -1281,6 +1281,7 @@ def _validate_node(settings: Settings) -> Iterator[str]:
         yield from _validate_secret(settings.secret)
     if settings.event.backend:
         yield from _validate_backend(settings.event.backend)
+    yield from _validate_kv_backends(settings.kv)
     if settings.oidc != OidcSettings():
         yield from _validate_oidc(settings.oidc, settings.auth.issuer)
     for proxy in settings.http.trusted_proxies:
@@ -1345,6 +1346,17 @@ def _validate_backend(url: str) -> Iterator[str]:
         yield "event.backend: expected a URL such as redis://HOST:PORT/0, got an invalid port"
     if find_spec("redis") is None:
         yield missing_extra("event.backend: Redis", "redis")
+
+
+def _validate_kv_backends(kv: KvSettings) -> Iterator[str]:
+    syntax = r"(rediss?|valkeys?|memcached)://.+|cluster|member"
+    expected = "redis://HOST:PORT/0, rediss://…, memcached://HOST:PORT, `cluster` or `member`"
+    if kv.backend and not re.fullmatch(syntax, kv.backend):
+        yield f"kv.backend: expected {expected}"
+    for number, item in enumerate(kv.backends, 1):
+        # A pattern is printed, so it must not be a URL that contains an equals sign.
+        if not re.fullmatch(f"(?![^=]*://)[^=]+=({syntax})", item):
+            yield f"kv.backends: expected item {number} to map a name pattern to {expected}"
 
 
 def _validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:

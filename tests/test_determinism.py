@@ -47,6 +47,7 @@ EXEMPT = {
     "event/_kafka/": ("*", "clients of real servers"),
     "event/_redis.py": ("*", "clients of real servers"),
     "kv/_engine.py": ("*", "clients of real servers"),
+    "kv/_redis.py": ("*", "clients of real servers"),
     "kv/_memory_bucket.py": ("*", "clients of real servers"),
     "kv/_memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),

@@ -17,6 +17,10 @@ KEY_PREFIX = "microos:kv:"
 """Separates buckets from the server's other keys, unless the URL has a `prefix` option."""
 
 
+COUNTER_MAX = 1 << 52
+"""Engines only add integers up to this size, because Lua's numbers are floating-point."""
+
+
 class BackendWrite(msgspec.Struct, frozen=True):
     """Stores a value, or deletes the key if `value` is None."""
 
@@ -27,6 +31,13 @@ class BackendWrite(msgspec.Struct, frozen=True):
     """The TTL, 0 for no expiry, or None to keep the expiry of the value that `condition` names."""
     condition: bytes | None
     """The version that the key must have, where `NO_VERSION` stands for an absent key."""
+    amount: int | None = None
+    """If given, add this to the stored integer instead, and ignore `value` and `condition`.
+
+    The result is the encoded sum, or None if the value isn't an integer up to `COUNTER_MAX`.
+    """
+    keeps_expiry: bool = False
+    """Whether an increment applies `ttl_ms` only if the counter has no TTL yet."""
 
 
 BackendOperation = bytes | BackendWrite
@@ -57,7 +68,7 @@ class BucketBackend(Protocol):
         """Close the idle connections."""
 
 
-def connection_error(server: str, cause: object, *, may_have_written: bool = False) -> MicroosError:
+def connection_error(server: str, cause: object, may_have_written: bool = False) -> MicroosError:
     """Return the error for an operation that got no response from `server`."""
     text = f"{server}: {str(cause).rstrip('.') or type(cause).__name__}"
     if may_have_written:

@@ -19,8 +19,8 @@ Invariants:
   replicated to client nodes.
 """
 
-from itertools import islice, takewhile
 from collections.abc import Callable
+from itertools import islice, takewhile
 from typing import Annotated, Any
 
 import msgspec

@@ -43,7 +43,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._backend import BackendOperation, BackendResult, BackendWrite, BucketBackend
+from microos.kv._backend import (
+    COUNTER_MAX,
+    BackendOperation,
+    BackendResult,
+    BackendWrite,
+    BucketBackend,
+)
 from microos.kv._coordinator import stopped_error
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE
 
@@ -86,6 +92,8 @@ class EngineWrite(_BucketRequest, frozen=True):
     ttl_ms: Annotated[int, Meta(ge=0, le=EXPIRY_MAX)] | None
     condition: Annotated[bytes, Meta(min_length=VERSION_SIZE, max_length=VERSION_SIZE)] | None
     is_evictable: bool
+    amount: Annotated[int, Meta(ge=-COUNTER_MAX, le=COUNTER_MAX)] | None = None
+    keeps_expiry: bool = False
 
 
 class EngineScan(_BucketRequest, frozen=True):
@@ -307,10 +315,9 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
     if isinstance(request, EngineRead):
         return (head + key for key in request.keys)
     stamp = (time.time_ns() // 1000).to_bytes(8)
+    options = request.ttl_ms, request.condition, request.amount, request.keeps_expiry
     return (
-        BackendWrite(
-            head + key, value, stamp + random.randbytes(8), request.ttl_ms, request.condition
-        )
+        BackendWrite(head + key, value, stamp + random.randbytes(8), *options)
         for key, value in request.values
     )
 

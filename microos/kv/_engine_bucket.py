@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -39,10 +39,11 @@ from microos.errors import (
     RejectedError,
     RemoteProtocolError,
     SettingsError,
+    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
-from microos.kv._backend import BackendResult
+from microos.kv._backend import COUNTER_MAX, BackendResult
 from microos.kv._bucket import Bucket, BucketOptions, batches, is_visible, require_access
 from microos.kv._driver import StoreDriver
 from microos.kv._engine import BucketEngine, EngineRead, EngineRequest, EngineScan, EngineWrite
@@ -52,6 +53,7 @@ from microos.ring.entry import (
     VERSION_SIZE,
     expiry_of,
     is_tombstone,
+    ttl_to_ms,
     value_of,
     version_of,
     version_to_int,
@@ -120,7 +122,7 @@ class BucketEngines:
     def require_embedded(self, bucket: str) -> None:
         """Reject an untrusted client that looks for an external bucket in the cluster."""
         if (acting := actor.get()) is not None and acting.client and self.is_external(bucket):
-            raise RejectedError(
+            raise UnauthorizedError(  # Clients retry other errors on the next member.
                 f"the members store bucket {bucket!r} on an external engine; give this client the "
                 "same kv.backend and kv.backends settings, with `member` in place of each URL",
                 reason="bucket_kind",
@@ -153,14 +155,15 @@ class BucketEngines:
 
     async def _serve(self, request: EngineRequest, wait: float) -> RelayedResults:
         """Run an untrusted client's request. The client is the current actor."""
-        is_write = isinstance(request, EngineWrite)
         try:
             if isinstance(request, EngineScan) and not request.bucket:
                 return [name.encode() for name in await self.find_buckets(wait)]
             if not request.bucket or "\0" in request.bucket:
                 raise RemoteProtocolError(f"invalid bucket name {request.bucket!r}")
-            operation = "kv.write" if is_write else "kv.read"
-            require_access(self.kernel.access, operation, request.bucket)
+            if isinstance(request, EngineWrite):
+                require_access(self.kernel.access, "kv.write", request.bucket)
+            if not isinstance(request, EngineWrite) or request.amount is not None:
+                require_access(self.kernel.access, "kv.read", request.bucket)
             if (engine := self.engine_of(request.bucket)) is None:
                 raise RejectedError(
                     f"the members store bucket {request.bucket!r} in the cluster; correct this "
@@ -356,6 +359,24 @@ class EngineBucket(Bucket[T]):
             await in_node(update(None))
         elif outcome is not None:
             raise outcome
+
+    def _can_increment(self, amount: int) -> bool:
+        # The engine doesn't know the bucket's type, so it can't enforce any constraints.
+        return self._codec.hint is int and type(amount) is int and abs(amount) <= COUNTER_MAX
+
+    @in_caller
+    async def _increment(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> int:
+        self._check("kv.write")
+        self._check("kv.read")
+        request = self._write_request(((encoded_key, None),), ttl_to_ms(ttl or self._ttl))
+        request = msgspec.structs.replace(request, amount=amount, keeps_expiry=ttl is None)
+        (total,) = await self._run("incr", request, wait)
+        counters = cast("Bucket[int]", self)
+        if total is None:
+            return await counters._update(key, lambda n: n + amount, 0, ttl, wait, run_inline)
+        return counters._decode_value(key, total)
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         self._check("kv.read")

@@ -3,6 +3,9 @@
 memcached measures time in whole seconds, and its classic protocol doesn't report TTLs. An item is
 therefore a complete entry (`ring/entry.py`), whose expiry is a Unix time in milliseconds that each
 reader compares with its own clock. The server removes the item a little later.
+
+A batch takes two round trips: one to read keys, and one to write them, with `cas` if the new value
+depends on the old one. pymemcache can't pipeline different write commands, so this module does.
 """
 
 from __future__ import annotations
@@ -18,27 +21,36 @@ from hashlib import sha256
 from typing import Any
 from urllib.parse import parse_qs, quote_from_bytes, unquote_to_bytes, urlsplit
 
+import msgspec
 from pymemcache import Client
 from pymemcache.exceptions import MemcacheError
 
 from microos._base import limits
-from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    OverloadedError,
+    RejectedError,
+    UnavailableError,
+)
 from microos.kv._backend import (
+    COUNTER_MAX,
     KEY_PREFIX,
     BackendOperation,
     BackendResult,
-    BackendWrite,
     BucketBackend,
     connection_error,
 )
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
+    NO_VERSION,
     expiry_of,
     from_wire,
     is_tombstone,
     pack_entry,
     to_wire,
     tombstone,
+    value_of,
     version_of,
     version_to_int,
 )
@@ -111,6 +123,9 @@ class MemcachedBackend(BucketBackend):
             if client.sock is None:
                 client.version()  # Connect now, so that a failure isn't taken for a lost write.
             yield client
+        except BaseException:
+            client.close()  # Responses may still be on their way.
+            raise
         finally:
             self._idle.append(client)
 
@@ -120,85 +135,31 @@ class MemcachedBackend(BucketBackend):
                 self._idle.pop().close()
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
-        groups: dict[object, tuple[Callable[..., Any], list[int]]] = {}
         results: list[BackendResult] = [None] * len(operations)
+        pending: dict[bytes, list[int]] = {}
         for index, each in enumerate(operations):
-            if isinstance(each, bytes):
-                groups.setdefault("get", (self._read, []))[1].append(index)
-            elif len(each.value or b"") + len(each.name) + ITEM_OVERHEAD > self._item_max:
-                # The server would also remove the key's old value, and abort the batch.
+            name = each if isinstance(each, bytes) else each.name
+            size = 0 if isinstance(each, bytes) else len(each.value or b"") + len(name)
+            if size + ITEM_OVERHEAD <= self._item_max:
+                pending.setdefault(self._key(name), []).append(index)
+            else:  # The server would also remove the key's old value.
                 results[index] = LimitError(
                     f"the value exceeds memcached's item size limit of {self._item_max} bytes; "
                     "start the server with `-I 2m`"
                 )
-            elif each.condition is not None:
-                groups["cas", index] = self._write_if, [index]
-            else:
-                ttl_ms = None if each.value is None else each.ttl_ms
-                groups.setdefault(ttl_ms, (self._write, []))[1].append(index)
-        failure: Exception | None = None
-        for run, indexes in groups.values():
-            batch, may_have_written = [operations[index] for index in indexes], False
-            try:
-                if failure is None:  # Otherwise, each group would wait for its own timeout.
-                    with self._connected() as client:
-                        may_have_written = not isinstance(batch[0], bytes)
-                        found = run(client, batch)
-            except (MemcacheError, OSError) as error:
-                failure = error
-            if failure is not None:
-                error_of = partial(connection_error, may_have_written=may_have_written)
-                found = [error_of("memcached", failure) for _ in batch]
-                if "out of memory" in str(failure) and len(batch) == 1:
-                    text = "memcached is out of memory; raise its limit with `-m`"
-                    found, failure = [LimitError(text, reason="quota")], None
-            for index, result in zip(indexes, found, strict=True):
-                results[index] = result
+        sent: dict[bytes, bytes] = {}
+        failure: Callable[[bool], MicroosError] = _contended_error
+        try:
+            with self._connected() as client:
+                for _ in range(CAS_ATTEMPTS_MAX):
+                    if pending:
+                        _attempt(client, operations, results, pending, sent)
+        except (MemcacheError, OSError) as error:
+            failure = partial(connection_error, "memcached", error)
+        for key, indexes in pending.items():
+            for index in indexes:
+                results[index] = failure(key in sent and not isinstance(operations[index], bytes))
         return results
-
-    def _read(self, client: Any, names: Sequence[bytes]) -> list[BackendResult]:
-        keys = list(map(self._key, names))
-        items, now = client.get_many(keys), _now_ms()
-        entries = [_entry_of(key, items.get(key)) for key in keys]
-        return [entry and to_wire(entry, now) for entry in entries]
-
-    def _write(self, client: Any, writes: Sequence[BackendWrite]) -> list[BackendResult]:
-        """Delete keys, or store values that have the same TTL."""
-        keys, now = [self._key(each.name) for each in writes], _now_ms()
-        if writes[0].value is None:
-            client.delete_many(keys)
-            return [each.version for each in writes]
-        pairs, ttl_ms = list(zip(keys, writes, strict=True)), writes[0].ttl_ms or 0
-        items = {key: _item(key, each, ttl_ms, now) for key, each in pairs}
-        failed = client.set_many(items, expire=_expiration_time(ttl_ms))
-        return [
-            UnavailableError("memcached didn't store the value; retry the operation")
-            if key in failed
-            else each.version
-            for key, each in pairs
-        ]
-
-    def _write_if(self, client: Any, writes: Sequence[BackendWrite]) -> list[BackendResult]:
-        (write,) = writes
-        key = self._key(write.name)
-        for _ in range(CAS_ATTEMPTS_MAX):
-            (stored, token), now = client.gets(key), _now_ms()
-            entry = _entry_of(key, stored)
-            entry = entry and to_wire(entry, now)
-            found = version_of(None if entry is None or is_tombstone(entry) else entry)
-            if found != write.condition:
-                return [conflict(version_to_int(write.condition or b""), version_to_int(found))]
-            ttl_ms = expiry_of(entry or b"") if write.ttl_ms is None else write.ttl_ms
-            # There is no conditional delete, so write a tombstone that expires immediately.
-            expire = -1 if write.value is None else _expiration_time(ttl_ms)
-            item = _item(key, write, ttl_ms, now)
-            if token is None:
-                is_stored = write.value is None or client.add(key, item, expire=expire)
-            else:
-                is_stored = client.cas(key, item, token, expire=expire)
-            if is_stored:
-                return [write.version]
-        return [UnavailableError("the key is too contended; nothing was written, so retry later")]
 
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
         head = self._key(prefix)[:KEY_HEAD]
@@ -247,6 +208,99 @@ class MemcachedBackend(BucketBackend):
         return key[:KEY_HEAD] + b"#" + sha256(key).hexdigest().encode()
 
 
+def _attempt(
+    client: Any,
+    operations: Sequence[BackendOperation],
+    results: list[BackendResult],
+    pending: dict[bytes, list[int]],
+    sent: dict[bytes, bytes],
+) -> None:
+    """Read the keys that need it, apply each key's operations in turn, and store what changed.
+
+    Args:
+        pending: The indexes of each key's operations. A key is removed once its results are final.
+        sent: Holds the commands that the server has yet to respond to, by key.
+    """
+    needed = {
+        key: None
+        for key, indexes in pending.items()
+        if not all(_is_blind(operations[index]) for index in indexes)
+    }
+    items, now = client.gets_many(needed), _now_ms()
+    commands = {}
+    for key, indexes in list(pending.items()):
+        item, token = items.get(key, (None, None))
+        stored = _entry_of(key, item)
+        stored = stored and to_wire(stored, now)
+        before = entry = None if stored is None or is_tombstone(stored) else stored
+        for index in indexes:
+            entry, results[index] = _apply(operations[index], entry)
+        if key in needed and entry is before:
+            del pending[key]
+        elif key not in needed and entry is None:
+            commands[key] = b"delete %b\r\n" % key
+        else:
+            # There is no conditional delete, so write a tombstone that expires immediately.
+            expire = -1 if entry is None else _expiration_time(expiry_of(entry))
+            data = tombstone(NO_VERSION) if entry is None else from_wire(entry, now)
+            if b"#" in key:
+                first = operations[indexes[0]]
+                name = first if isinstance(first, bytes) else first.name
+                data = len(name).to_bytes(2) + name + data
+            verb = b"cas" if token else b"add" if key in needed else b"set"
+            fields = verb, key, expire, len(data), b" " + token if token else b"", data
+            commands[key] = b"%b %b 0 %d %d%b\r\n%b\r\n" % fields
+    if not commands:
+        return
+    sent.update(commands)
+    client.sock.sendall(b"".join(commands.values()))
+    with client.sock.makefile("rb") as lines:
+        for key in commands:
+            if not (line := lines.readline()).endswith(b"\n"):
+                raise ConnectionResetError("the server closed the connection")
+            if line.startswith(b"SERVER_ERROR out of memory"):
+                for index in pending.pop(key):
+                    text = "memcached is out of memory; raise its limit with `-m`"
+                    is_read = isinstance(operations[index], bytes)
+                    results[index] = (
+                        OverloadedError(text) if is_read else LimitError(text, reason="quota")
+                    )
+            elif b"ERROR" in line:
+                raise MemcacheError(line.decode(errors="replace").strip())
+            elif line == b"STORED\r\n" or key not in needed:
+                del pending[key]
+            del sent[key]
+
+
+def _is_blind(operation: BackendOperation) -> bool:
+    """Return whether an operation doesn't depend on the key's current value."""
+    return not isinstance(operation, bytes) and operation.condition is operation.amount is None
+
+
+def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | None, BackendResult]:
+    """Return a key's new entry, in wire format, and the operation's result."""
+    if isinstance(operation, bytes):
+        return entry, entry
+    value, ttl_ms, result = operation.value, operation.ttl_ms, operation.version
+    if operation.amount is not None:
+        if (count := 0 if entry is None else _counter_of(entry)) is None:
+            return entry, None
+        value = result = msgspec.msgpack.encode(count + operation.amount)
+    elif operation.condition is not None and operation.condition != version_of(entry):
+        expected, found = map(version_to_int, (operation.condition, version_of(entry)))
+        return entry, conflict(expected, found)
+    if value is None:
+        return None, result
+    left_ms = 0 if entry is None else expiry_of(entry)
+    if ttl_ms is None or (operation.keeps_expiry and left_ms):
+        ttl_ms = left_ms
+    return pack_entry(operation.version, expiry=ttl_ms, flags=0, value=value), result
+
+
+def _contended_error(may_have_written: bool) -> MicroosError:
+    return UnavailableError("the key is too contended; nothing was written, so retry later")
+
+
 def _unlistable_error(response: bytes) -> MicroosError:
     return RejectedError(
         f"memcached cannot list keys ({response.decode(errors='replace').strip()}); use version "
@@ -254,17 +308,15 @@ def _unlistable_error(response: bytes) -> MicroosError:
     )
 
 
+def _counter_of(entry: bytes) -> int | None:
+    with suppress(msgspec.DecodeError):
+        if abs(count := msgspec.msgpack.decode(value_of(entry), type=int)) <= COUNTER_MAX:
+            return count
+    return None
+
+
 def _now_ms() -> int:
     return int(time.time() * 1000.0)
-
-
-def _item(key: bytes, write: BackendWrite, ttl_ms: int, now: int) -> bytes:
-    entry = (
-        tombstone(write.version)
-        if write.value is None
-        else from_wire(pack_entry(write.version, expiry=ttl_ms, flags=0, value=write.value), now)
-    )
-    return len(write.name).to_bytes(2) + write.name + entry if b"#" in key else entry
 
 
 def _entry_of(key: bytes, item: bytes | None) -> bytes | None:

@@ -13,6 +13,7 @@ Source: the Redis Cluster specification, "Redirection and resharding".
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha1
@@ -33,6 +34,7 @@ from redis.exceptions import (
 
 from microos.errors import LimitError, MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.kv._backend import (
+    COUNTER_MAX,
     KEY_PREFIX,
     BackendOperation,
     BackendResult,
@@ -57,10 +59,29 @@ end
 return found
 """
 
-_READ, _WRITE_IF = (
-    sha1(script, usedforsecurity=False).hexdigest().encode() for script in (READ, WRITE_IF)
+INCREMENT = (
+    b"""
+local stored, count, expiry = redis.call('GET', KEYS[1]), 0, {unpack(ARGV, 4)}
+if stored then
+    local tag = stored:byte(17) or 0xc0
+    if not (tag < 0x80 or tag >= 0xe0 or (tag >= 0xcc and tag <= 0xd3)) then return false end
+    count = cmsgpack.unpack(stored:sub(17))
+    if math.abs(count) > %d or (tag == 0xcf and count < 0) then return false end
+    if ARGV[3] == '1' and redis.call('PTTL', KEYS[1]) >= 0 then expiry = {'KEEPTTL'} end
+end
+local sum = cmsgpack.pack(count + tonumber(ARGV[2]))
+redis.call('SET', KEYS[1], ARGV[1] .. sum, unpack(expiry))
+return sum
+"""
+    % COUNTER_MAX
 )
-_SCRIPTS = {_READ: READ, _WRITE_IF: WRITE_IF}
+"""Adds to a MessagePack integer. Lua decodes unsigned 64-bit integers as if they were signed."""
+
+_SCRIPTS = {
+    sha1(script, usedforsecurity=False).hexdigest().encode(): script
+    for script in (READ, WRITE_IF, INCREMENT)
+}
+_READ, _WRITE_IF, _INCREMENT = _SCRIPTS
 
 ATTEMPTS_MAX = 6
 """How often a command is sent while servers redirect it or lack its script."""
@@ -109,6 +130,8 @@ class RedisBackend(BucketBackend):
         """The server that last described the topology."""
         self._slots: list[Address] | None = None
         """The primary of each hash slot, or None for a standalone server."""
+        self._hung_until: dict[Address, float] = {}
+        """The cluster nodes that have timed out, and when the next command may try each again."""
         self.volatility = None
         self.evicts = False
 
@@ -157,6 +180,9 @@ class RedisBackend(BucketBackend):
         key, ttl_ms = self._prefix + operation.name, operation.ttl_ms
         data = b"" if operation.value is None else operation.version + operation.value
         expiry = (b"KEEPTTL",) if ttl_ms is None else (b"PX", ttl_ms) if ttl_ms else ()
+        if operation.amount is not None:
+            arguments = operation.version, operation.amount, int(operation.keeps_expiry)
+            return b"EVALSHA", _INCREMENT, b"1", key, *arguments, *expiry
         if operation.condition is not None:
             return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, data, *expiry
         return (b"SET", key, data, *expiry) if data else (b"DEL", key)
@@ -190,6 +216,7 @@ class RedisBackend(BucketBackend):
                 address, redis.ConnectionPool(host=address[0], port=address[1], **self._options)
             )
             try:
+                self._admit(address)
                 connection = pool.get_connection()
             except (redis.RedisError, OSError) as error:
                 replies[address] = [_NotSentError(error)] * len(commands)
@@ -203,7 +230,20 @@ class RedisBackend(BucketBackend):
         for address, pool, connection in sent:
             replies[address] = _receive(connection, len(pipelines[address]))
             pool.release(connection)
+        for address, (*_, last) in replies.items():
+            cause = last.args[0] if isinstance(last, _NotSentError) else last
+            if isinstance(cause, redis.TimeoutError) and self._slots is not None:
+                self._hung_until.setdefault(address, 0.0)
+            elif not isinstance(cause, _HungNodeError):
+                self._hung_until.pop(address, None)
         return replies
+
+    def _admit(self, address: Address) -> None:
+        """Let one batch at a time wait for a hung node, so that the other shards stay usable."""
+        if (until := self._hung_until.get(address)) is not None:
+            if time.monotonic() < until:
+                raise _HungNodeError(f"{address[0]}:{address[1]} has stopped responding")
+            self._hung_until[address] = time.monotonic() + self._options["socket_timeout"]
 
     def _call(self, address: Address, *command: object) -> Any:
         (reply,) = self._exchange({address: [command]})[address]
@@ -285,6 +325,10 @@ class _NotSentError(Exception):
     """Wraps the reason why no connection was available, so that a command was never sent."""
 
 
+class _HungNodeError(OSError):
+    """A command wasn't sent because an earlier one to the same node timed out."""
+
+
 def _parse_address(text: str) -> Address:
     parts = urlsplit(f"//{text}")
     return parts.hostname or "localhost", parts.port or 6379
@@ -322,6 +366,8 @@ def _result(operation: BackendOperation, reply: Any) -> BackendResult:
             flags=0,
             value=data[VERSION_SIZE:],
         )
+    if operation.amount is not None:
+        return None if reply is None else bytes(reply)
     if operation.condition is not None and reply != operation.condition:
         return conflict(version_to_int(operation.condition), version_to_int(reply))
     return operation.version

@@ -72,7 +72,7 @@ def test_errors_and_settings_do_not_quote_credentials(rest: str) -> None:
         lambda: open_bucket_backend("kv.backend", f"redis://{rest}", 1.0),
         lambda: open_bucket_backend("kv.backend", f"memcached://{rest}", 1.0),
         lambda: Settings.local(kv={"backends": {"a": f"redis://{rest}"}}).explain(),
-        lambda: Settings.local(kv={"backends": {"a": f"ftp://{rest}"}}),
+        lambda: Settings.load(environment={"MICROOS_KV__BACKENDS": f"redis://{rest}=a"}),
         lambda: open_backend(f"sqlite://{rest}", 1),
     ]
     if ":1" in rest:

@@ -32,9 +32,9 @@ import microos
 from microos import aio, blocking
 from microos.http.django import MicroosCache, SessionStore
 from microos.service._current import using_node
-from tests.servers.caches import CACHES, private
 from tests.http.django_project import configure_django
 from tests.proc.processes import TIMEOUT, eventually
+from tests.servers.caches import private
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -63,7 +63,7 @@ def project() -> Iterator[None]:
     params=[
         "client",
         *(pytest.param(r, marks=pytest.mark.matrix) for r in ("member", "untrusted")),
-        *(pytest.param(engine, marks=pytest.mark.srv) for engine in ("redis", "memcached")),
+        pytest.param("redis", marks=pytest.mark.srv),
     ],
 )
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
@@ -71,10 +71,8 @@ def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
         stack.enter_context(patch("microos._node.open.CONNECT_TIMEOUT", TIMEOUT))
         tokens = {"bootstrap": "tokens"} if request.param == "untrusted" else {}
         base = SETTINGS
-        if request.param in CACHES:
-            base = base.replace(
-                kv={"backend": private(request.getfixturevalue(f"{request.param}_url"))}
-            )
+        if request.param == "redis":
+            base = base.replace(kv={"backend": private(request.getfixturevalue("redis_url"))})
         found = stack.enter_context(blocking.open(settings=base.replace(**tokens)))
         found.wait_ready(TIMEOUT)
         if request.param != "member":

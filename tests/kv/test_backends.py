@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 import pytest
@@ -64,6 +65,17 @@ async def conform(make: Callable[..., Bucket[Any]]) -> None:
     assert item is not None
     assert item.expires == pytest.approx(1000.0, abs=30.0)
     assert not await things.expire("missing", 1.0)
+    for start in (-(2**62), -(2**52), -(2**31), -33, 127, 2**32 - 1, 2**52, 2**53 + 1, 2**64 - 3):
+        await things.put("big", start)
+        assert [await things.incr("big"), await things.get("big")] == [start + 1] * 2
+    with pytest.raises(RejectedError, match="bucket 'others', key 'k'"):
+        await make("others", int).incr("k")
+    await things.put("big", 1)
+    for ttl, expected in ((None, 500.0), (2000.0, 2000.0), (None, 2000.0), (inf, None)):
+        await make("things", int, ttl=500.0).incr("big", ttl=ttl)
+        item = await things.read("big")
+        assert item is not None
+        assert item.expires == pytest.approx(expected, abs=100.0)
 
     assert await things.expire("n", 0.05)
     while await things.exists("n"):

@@ -7,7 +7,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -26,12 +26,12 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._engine import EngineRead, EngineScan, EngineWrite
+from microos.kv._engine import EngineRead, EngineScan, EngineWrite, open_bucket_backend
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.kv.test_backends import conform
 from tests.proc.processes import free_port
 from tests.servers.caches import CACHES, connect, private, running_cache, running_redis_cluster
-from tests.servers.databases import PASSWORD
+from tests.servers.databases import PASSWORD, Server
 
 pytestmark = pytest.mark.srv
 
@@ -90,16 +90,54 @@ async def test_buckets_on_an_engine_conform(url: str) -> None:
         assert [each.key for each in (await admin(node, "kv.keys", bucket="tools")).entries] == [
             "k"
         ]
-        assert "put tools" in {span.name for span in node._kernel.telemetry.recorder.spans()}
+        assert "put tools" in {span.name for span in node._kernel.telemetry.recorder.spans}
 
 
-async def test_updates_do_not_postpone_the_expiry(url: str) -> None:
+async def test_concurrent_writes_of_one_key_are_atomic(url: str) -> None:
     async with opened({"backend": url}) as node:
+        counts: list[int] = []
+        winners: list[int] = []
+
+        async def compete(number: int) -> None:
+            bucket = node.kv.bucket("hits", int)
+            for round in range(10):
+                counts.append(await bucket.incr("k"))
+                with suppress(ConflictError):
+                    await bucket.put(f"winner-{round}", number, if_absent=True)
+                    winners.append(round)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(compete, number)
+
+        assert (sorted(counts), sorted(winners)) == ([*range(1, 201)], [*range(10)])
+
+
+async def test_a_full_memcached_rejects_only_the_values_that_do_not_fit() -> None:
+    with running_cache("memcached", "-M", "-m", "8", "-I", "1m") as server:
+        async with opened({"backend": server.url}) as node:
+            blobs = node.kv.bucket("blobs", bytes)
+            await blobs.put("kept", b"1")
+            with pytest.raises(LimitError, match="item size limit"):
+                await blobs.put("kept", bytes(2**20 - 8))
+            values = {str(number): bytes(100_000) for number in range(200)}
+            with pytest.raises(LimitError, match="out of memory") as raised:
+                await blobs.put_many(values)
+
+            stored = {key async for key, _ in blobs.scan()}
+            assert stored == {"kept", *values} - {*raised.value.facts["keys"]} != {"kept"}
+
+
+async def test_an_update_keeps_the_exact_expiry(redis_url: str) -> None:
+    async with opened({"backend": f"{redis_url}?prefix=expiry:"}) as node:
         hits = node.kv.bucket("hits", int)
-        await hits.put("k", 1, ttl=0.2)
-        with trio.fail_after(PATIENCE):
-            while await hits.incr("k") > 1:
-                pass
+        await hits.put("k", 1, ttl=1000.0)
+        with connect(redis_url) as redis:
+            expiry = redis.pexpiretime("expiry:hits:k")
+            for _ in range(50):
+                await hits.incr("k")
+                await hits.update("k", lambda n: n + 1, initial=0)
+            assert redis.pexpiretime("expiry:hits:k") == expiry > 0
 
 
 async def test_the_most_specific_pattern_chooses_the_engine(redis_url: str) -> None:
@@ -107,10 +145,7 @@ async def test_the_most_specific_pattern_chooses_the_engine(redis_url: str) -> N
     patterns = f"s*={first},shop.[a]*={second},shop.[a]=cluster"
     kv = microos.Settings.load(environment={"MICROOS_KV__BACKENDS": patterns}).kv
     table = {"s*": first, "shop.[a]*": second, "shop.[a]": "cluster"}
-    assert (
-        microos.Settings(kv={"backends": table}).kv
-        == microos.Settings(kv={"backends": kv.backends}).kv
-    )  # type: ignore[arg-type]
+    assert SETTINGS.replace(kv={"backends": table}).kv.backends == kv.backends
 
     async with opened({"backend": first, "backends": kv.backends}) as node:
         assert engine_of(node, "shop.a") is engine_of(node, "other") is not None
@@ -137,7 +172,7 @@ async def test_an_unusable_backend_fails_at_startup(
     assert "invalid URL" in await failure("redis://:hunter2@host:port")
     assert "invalid URL" in await failure("memcached://ann:hunter2@host")
     assert "only an untrusted client" in await failure("member")
-    assert "SettingsError" in await failure("mongodb://:hunter2@host")
+    assert "to map a name pattern to" in await failure("mongodb://:hunter2@host")
     for scheme in ("valkey://:hunter2@", "memcached://"):
         assert "UnavailableError" in await failure(f"{scheme}127.0.0.1:{free_port()}")
     monkeypatch.setitem(sys.modules, "microos.kv._redis", None)
@@ -179,26 +214,30 @@ async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
 async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url: str) -> None:
     kv = {"backend": private(redis_url), "backends": {"local": "cluster"}}
     async with opened(kv, secret=None, bootstrap="tokens") as member:
-        token = await member.auth.cluster.create_join_token(client=True)
-        joining: Any = {"secret": None, "join_token": token, "client": True}
+
+        async def joining() -> dict[str, Any]:
+            token = await member.auth.cluster.create_join_token(client=True)
+            return {"secret": None, "join_token": token, "client": True}
+
         await member.kv.bucket("secret").put("k", 1)
         await member.kv.bucket("prices").put("k", 1)
         await member.kv._ends_of_move("was-durable", False, True)[1].put("k", 1)
 
-        async with opened({}, **joining) as unaware:
+        async with opened({}, **await joining()) as unaware:
             for name, durable in (("prices", False), ("prices", True), ("was-durable", True)):
                 bucket = unaware.kv.bucket(name, durable=durable)
                 for attempt in (partial(bucket.get, "k"), partial(bucket.put, "k", 2)):
                     with pytest.raises(RejectedError, match="on an external engine"):
                         await attempt()
 
-        async with opened({"backend": "member"}, **joining) as client:
+        async with opened({"backend": "member"}, **await joining()) as client:
             await conform(client.kv.bucket)
             with pytest.raises(RejectedError, match="in the cluster"):
                 await client.kv.bucket("local").get("k")
 
             await member.auth.policy.allow("kv.read/prices", scope="")
             await member.auth.policy.allow("kv.write/inbox", scope="")
+            await member.auth.accounts.create("root", scopes=["microos:admin"])
             await member.auth.policy.set_mode("enforce")
             await until(lambda: client.auth.policy.mode == "enforce")
             assert await client.kv.bucket("prices").get("k") == 1
@@ -212,6 +251,7 @@ async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url:
                 EngineRead("microos.traces", False, [b"k"]),
                 EngineScan("secret", False, b"", b"", 10),
                 EngineWrite("prices", False, [(b"k", None)], 0, None, False),
+                EngineWrite("inbox", False, [(b"k", None)], 0, None, False, amount=0),
             ):
                 with pytest.raises(UnauthorizedError):
                     await engine_of(client).run(None, request, PATIENCE)
@@ -243,7 +283,10 @@ class Load:
     async def _count(self, key: str) -> None:
         while not self._is_stopping:
             try:
-                await self.bucket.incr(key)
+                if self.confirmed[key] % 2:
+                    await self.bucket.incr(key)
+                else:
+                    await self.bucket.update(key, lambda n: n + 1, initial=0)
                 self.confirmed[key] += 1
             except (UnavailableError, UncertainError) as error:
                 self.errors += 1
@@ -298,6 +341,38 @@ async def test_dropped_connections_never_repeat_a_write(redis_cluster_url: str) 
         await load.check()
 
 
+async def check_that_a_hung_shard_fails_fast(servers: list[Server]) -> None:
+    backend = open_bucket_backend("kv.backend", servers[0].url, 0.2)
+    names = [b"absent:%d" % number for number in range(20)]
+
+    def outcomes() -> set[str]:
+        return set(map(str, backend.execute(names)))
+
+    def is_healthy() -> bool:
+        with suppress(UnavailableError):
+            backend.probe()
+        return outcomes() == {"None"}
+
+    await until(is_healthy)
+    servers[1].process.send_signal(signal.SIGSTOP)
+    async with trio.open_nursery() as nursery:
+        seen: list[set[str]] = []
+
+        def is_skipped() -> bool:
+            return any("None" in each and "stopped responding" in str(each) for each in seen)
+
+        def read() -> None:
+            while not is_skipped() and len(seen) < 500:
+                seen.append(outcomes())
+
+        for _ in range(2):
+            nursery.start_soon(trio.to_thread.run_sync, read)
+    assert is_skipped()
+    servers[1].process.send_signal(signal.SIGCONT)
+    await until(is_healthy)
+    backend.close()
+
+
 async def test_buckets_follow_a_resharding_and_a_failover() -> None:
     with running_redis_cluster(replicas=1) as servers:
         first, second, third, replica = (connect(server.url) for server in servers)
@@ -321,6 +396,7 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
             await until(lambda: replica.info()["master_link_status"] == "up")
             offset = first.info()["master_repl_offset"]
             await until(lambda: replica.info()["slave_repl_offset"] >= offset)
+            await check_that_a_hung_shard_fails_fast(servers)
             engine_of(node).backend.probe()
             with pytest.raises(RejectedError, match="a failover can lose recent writes"):
                 await node.kv.bucket("stock", durable=True).put("book", 1)

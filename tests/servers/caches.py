@@ -56,7 +56,8 @@ def running_cache(name: str, *options: str) -> Iterator[Server]:
         port = free_port()
         if name == "memcached":
             url, check = f"memcached://127.0.0.1:{port}", partial(_accepts, port)
-            command = [str(program(name)), "-l", "127.0.0.1", "-p", str(port), "-I", "2m"]
+            command = [str(program(name)), "-l", "127.0.0.1", "-p", str(port)]
+            command += [] if "-I" in options else ["-I", "2m"]
             command += ["-u", getpass.getuser()]
         else:
             url = f"redis://:{PASSWORD}@127.0.0.1:{port}/0"
