@@ -540,6 +540,9 @@ class Discovery:
         self, node: str = ..., *, after: float = ..., limit: int = ..., offset: int = ...
     ) -> list[Heartbeat]: ...
 
+class EventReader(ClosableIterator[Event[T]]):
+    def __next__(self) -> Event[T]: ...
+
 class Events:
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -583,6 +586,9 @@ class Events:
         timeout: float = ...,
     ) -> Retention: ...
 
+class MessageReader(ClosableIterator[Message[T]]):
+    def __next__(self) -> Message[T]: ...
+
 class Topic(Generic[T]):
     def publish(
         self,
@@ -616,12 +622,6 @@ class Topic(Generic[T]):
         origin: str = ...,
         metadata: Mapping[str, str] | None = ...,
     ) -> EventReader[T]: ...
-
-class EventReader(ClosableIterator[Event[T]]):
-    def __next__(self) -> Event[T]: ...
-
-class MessageReader(ClosableIterator[Message[T]]):
-    def __next__(self) -> Message[T]: ...
 
 class Bucket(Generic[T]):
     def get(

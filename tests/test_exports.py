@@ -76,6 +76,7 @@ OPTIONAL = (
     ),
     *("microos.trace._otel", "microos.db._engine", "microos.db._sql", "microos.db._outbox_table"),
     *("microos.db._cassandra", "microos.db._opensearch"),
+    *("microos.kv._memcached", "microos.kv._redis"),
     *("microos.db._elasticsearch", "microos.db._search_engine"),
 )
 """Modules that need an extra."""

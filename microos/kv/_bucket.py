@@ -779,20 +779,6 @@ class Bucket(Handle, Generic[T]):
     async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
 
-    def _reject_version(self, version: Version | None) -> None:
-        """Reject an idempotent retry, which relies on the ring's ordering of versions."""
-        if version is not None:
-            raise RejectedError(
-                f"bucket {self.name!r}: the version argument is not supported with an external "
-                "backend; use if_version for a conditional write"
-            )
-
-    def _invalidate(self, keys: Iterable[bytes]) -> None:
-        """Drop keys from the near cache, if the bucket can have one."""
-
-    def _invalidate_prefix(self, prefix: bytes) -> None:
-        """Like `_invalidate`, for all keys that start with `prefix`."""
-
     def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
         return (
             self._consistency if consistency is None else _validate_consistency(consistency)
@@ -815,6 +801,15 @@ def require_access(access: Authorizer, operation: str, bucket: str) -> None:
     if bucket.startswith(RESERVED_PREFIXES):
         access.reject(f"{operation}/{bucket}", "it is internal to microos")
     access.require(operation, bucket)
+
+
+def reject_version(bucket: str, version: Version | None) -> None:
+    """Reject an idempotent retry, which relies on the ring's ordering of versions."""
+    if version is not None:
+        raise RejectedError(
+            f"bucket {bucket!r}: the version argument is not supported with an external backend; "
+            "use if_version for a conditional write"
+        )
 
 
 def is_visible(access: Authorizer, bucket: str) -> bool:

@@ -41,7 +41,9 @@ from microos.errors import ConflictError, MicroosError, UnauthorizedError
 from microos.kv._bucket import Bucket, Item
 
 if TYPE_CHECKING:
+    from microos.kv._engine_bucket import EngineBucket
     from microos.kv._near_cache import NearCachedBucket
+    from microos.kv._ring_bucket import RingBucket
 
 _logger = logging.getLogger("microos.kv")
 
@@ -68,7 +70,7 @@ class ResultCache(msgspec.Struct, eq=False):
     kernel: Kernel
     name: str
     values: Bucket[bytes]
-    claims: Bucket[bytes]
+    claims: RingBucket[bytes] | EngineBucket[bytes]
     ttl: float
     timeout: float
     _reported: set[type] = set()

@@ -13,7 +13,7 @@ Updates are compare-and-set loops (`_cluster/combiner.py`), and watches poll.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -44,7 +44,14 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._backend import COUNTER_MAX, BackendResult
-from microos.kv._bucket import Bucket, BucketOptions, batches, is_visible, require_access
+from microos.kv._bucket import (
+    Bucket,
+    BucketOptions,
+    batches,
+    is_visible,
+    reject_version,
+    require_access,
+)
 from microos.kv._driver import StoreDriver
 from microos.kv._engine import BucketEngine, EngineRead, EngineRequest, EngineScan, EngineWrite
 from microos.ring.conditional_write import conflict
@@ -182,7 +189,7 @@ class BucketEngines:
         size = 0
         for result in results:
             if isinstance(result, MicroosError):
-                found = result.facts.get("version", 0).to_bytes(VERSION_SIZE)
+                found = cast(int, result.facts.get("version", 0)).to_bytes(VERSION_SIZE)
                 name = public_error_name(result)
                 packed.append(RelayedFailure(name, str(result), result.reason, found))
             else:
@@ -263,8 +270,10 @@ class EngineBucket(Bucket[T]):
         driver = self._driver
         return driver.recorder.span("store", f"{operation} {self.name}", durations=driver.durations)
 
-    def _get_cached(self, key: bytes) -> None:
-        """Miss, because there is no near cache."""
+    # `ResultCache` uses these methods of the near cache, which an external bucket doesn't have.
+    def _get_cached(self, key: bytes) -> None: ...
+    def _invalidate(self, keys: Iterable[bytes]) -> None: ...
+    def _invalidate_prefix(self, prefix: bytes) -> None: ...
 
     def _run(self, operation: str, request: EngineRequest, wait: float) -> Awaitable[list[Any]]:
         return self._kernel.paths.run(self._run_on_path, operation, request, wait)
@@ -316,7 +325,7 @@ class EngineBucket(Bucket[T]):
         wait: float,
     ) -> Version:
         self._check("kv.write")
-        self._reject_version(version)
+        reject_version(self.name, version)
         required = None if condition is None else condition.to_bytes(VERSION_SIZE)
         request = self._write_request(((key, value),), ttl_ms, required)
         (written,) = await self._run("delete" if value is None else "put", request, wait)
@@ -417,9 +426,8 @@ class _EngineUpdateTarget:
 
     async def _run(self, request: EngineRequest, deadline: float) -> bytes | None:
         wait = max(0.0, deadline - self.bucket._driver.deadline_after(0.0))
-        result: bytes | None
-        (result,) = await self.bucket._run_on_path(self.path, "update", request, wait)
-        return result
+        results = await self.bucket._run_on_path(self.path, "update", request, wait)
+        return cast("bytes | None", results[0])
 
     async def read(self, deadline: float) -> bytes | None:
         bucket = self.bucket

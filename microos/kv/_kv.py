@@ -274,7 +274,7 @@ class Kv(Handle):
         """Return the result cache for a `microos.cached` function. Thread-safe."""
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
         # A claim must not be evicted from the ring. An engine decides for itself what to evict.
-        claims = self.bucket(name, bytes, evict=self._is_external(name))
+        claims: Any = self.bucket(name, bytes, evict=self._is_external(name))
         return ResultCache(self._kernel, name, values, claims, ttl, timeout)
 
     def _ends_of_move(

@@ -274,7 +274,10 @@ def _attempt(
 
 def _is_blind(operation: BackendOperation) -> bool:
     """Return whether an operation doesn't depend on the key's current value."""
-    return not isinstance(operation, bytes) and operation.condition is operation.amount is None
+    return not isinstance(operation, bytes) and (operation.condition, operation.amount) == (
+        None,
+        None,
+    )
 
 
 def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | None, BackendResult]:

@@ -19,7 +19,7 @@ from microos._base.types import Version
 from microos._portal.proxy import FrontEnd, Proxy, make_proxy
 from microos._portal.threads import ThreadIteratorProxy
 from microos.errors import ConflictError
-from microos.kv._bucket import Bucket, BucketOptions
+from microos.kv._bucket import Bucket, BucketOptions, reject_version
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
     expiry_of,
@@ -87,7 +87,7 @@ class _MemoryBucket(Bucket[T]):
         consistency_one: bool,
         wait: float,
     ) -> Version:
-        self._reject_version(version)
+        reject_version(self.name, version)
         await self._sleep(0.0)
         return self._replace(key, value, ttl_ms, condition)
 

@@ -8,7 +8,6 @@ an interrupted move loses nothing and can be repeated.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any
 
@@ -22,41 +21,50 @@ from microos.ring.scan import ScanPage
 
 CONCURRENCY = 32
 
-REPORT_INTERVAL = 1000
-"""The most keys that are moved between two progress reports."""
+BATCH_SIZE = 1000
 
 
-async def move_keys(
-    source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
-) -> AsyncIterator[tuple[int, int]]:
-    """Move all keys, and yield the running totals of moved keys and of conflicts."""
-    outcomes: Counter[str] = Counter()
-    failures: list[MicroosError] = []
+class BucketMove:
+    """The progress of one bucket's move."""
 
-    async def move(keys: Iterator[bytes]) -> None:
-        try:
-            for key in keys:
-                outcomes[await _move_key(source, destination, key, overwrite, wait)] += 1
-        except MicroosError as error:
-            failures.append(error)
+    def __init__(
+        self, source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
+    ) -> None:
+        self._list = partial(source._scan_page, b"", wait=wait)
+        self._move = partial(_move_key, source, destination, overwrite, wait)
+        self._page, self._after = ScanPage([], False), b""
+        self.outcomes: Counter[str] = Counter()
+        """The number of keys by outcome: `moved`, `conflict` or `absent`."""
 
-    yield 0, 0  # The command's timeout applies to its first report.
-    page, after = ScanPage([], False), b""
-    while not page.is_last:
-        page = await source._scan_page(b"", after, wait)
-        after = page.names[-1] if page.names else after
-        for start in range(0, len(page.names), REPORT_INTERVAL):
-            keys = iter(page.names[start : start + REPORT_INTERVAL])
-            async with trio.open_nursery() as nursery:
-                for _ in range(CONCURRENCY):
-                    nursery.start_soon(move, keys)
-            if failures:
-                raise failures[0]
-            yield outcomes["moved"], outcomes["conflict"]
+    async def move_batch(self) -> bool:
+        """Move the next keys, or return False if there are none left."""
+        while not self._page.names:
+            if self._page.is_last:
+                return False
+            self._page = await self._list(self._after)
+        batch, rest = self._page.names[:BATCH_SIZE], self._page.names[BATCH_SIZE:]
+        self._page, self._after = ScanPage(rest, self._page.is_last), batch[-1]
+        keys = iter(batch)
+        failures: list[MicroosError] = []
+
+        async def work() -> None:
+            try:
+                for key in keys:
+                    outcome = await self._move(key)
+                    self.outcomes[outcome] += 1
+            except MicroosError as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(CONCURRENCY):
+                nursery.start_soon(work)
+        if failures:
+            raise failures[0]
+        return True
 
 
 async def _move_key(
-    source: Bucket[Any], destination: Bucket[Any], key: bytes, overwrite: bool, wait: float
+    source: Bucket[Any], destination: Bucket[Any], overwrite: bool, wait: float, key: bytes
 ) -> str:
     entry = await source._read(key, False, wait)
     if entry is None or is_tombstone(entry):

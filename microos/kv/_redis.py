@@ -114,7 +114,7 @@ class RedisBackend(BucketBackend):
         query = parse_qs(parts.query)
         if not all(map(_OPTIONS.fullmatch, query)):
             raise ValueError
-        options: dict[str, Any] = parse_url(re.sub("^valkey", "redis", url))
+        options: Any = parse_url(re.sub("^valkey", "redis", url))  # type: ignore[no-untyped-call]
         durable = options.pop("durable", "false")
         if durable not in ("true", "false") or not re.fullmatch(r"/?\d*", parts.path):
             raise ValueError
@@ -132,7 +132,7 @@ class RedisBackend(BucketBackend):
         """The primary of each hash slot, or None for a standalone server."""
         self._hung_until: dict[Address, float] = {}
         """The cluster nodes that have timed out, and when the next command may try each again."""
-        self.volatility = None
+        self.volatility: str | None = None
         self.evicts = False
 
     # Keys.

@@ -481,11 +481,11 @@ RAW_REQUESTS: list[Probe] = [
 SCOPE_ONLY = """
     account.create account.update account.disable account.delete token.rotate restore backup leave
     cluster.list cluster.token cluster.revoke cluster.rotate cluster.secret console ring
-    kv.move ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
+    ring.force_remove members status doctor policy.list policy.allow policy.deny policy.remove
     policy.mode policy.explain policy.denials services instances changes schema routes explain
     metrics metrics.cluster history db db.traffic db.deregister event.delete_group event.retention
     config.validate view.cluster view.overview view.metrics view.changes view.service_map
-    view.findings view.application_metrics
+    view.findings view.application_metrics kv.move
     view.services view.service view.nodes view.raft forget.service forget.node prometheus.targets
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""

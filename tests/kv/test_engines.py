@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import trio
@@ -125,7 +125,9 @@ async def test_a_full_memcached_rejects_only_the_values_that_do_not_fit() -> Non
                 await blobs.put_many(values)
 
             stored = {key async for key, _ in blobs.scan()}
-            assert stored == {"kept", *values} - {*raised.value.facts["keys"]} != {"kept"}
+            assert (
+                stored == {"kept", *values} - {*cast(Any, raised.value.facts["keys"])} != {"kept"}
+            )
 
 
 async def test_an_update_keeps_the_exact_expiry(redis_url: str) -> None:
@@ -410,14 +412,18 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
-async def test_keys_move_in_both_directions_with_their_ttls(redis_url: str, durable: bool) -> None:
+async def test_keys_move_in_both_directions_with_their_ttls(
+    redis_url: str, durable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.kv._move.BATCH_SIZE", 40)
     async with opened({"backend": private(redis_url)}) as node:
+        engine_of(node).page_max = 45
         external, embedded = node.kv._ends_of_move("carts", False, durable)
         values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
         await embedded.put_many(values)
         await embedded.put("ttl", 1, ttl=1000.0)
         await embedded.put("both", 1)
-        await external.put_many({"both": 2, b"\xff0": 0})
+        await external.put_many({b"both": 2, b"\xff0": 0})
 
         with pytest.raises(ConflictError, match="1 keys of 'carts' have another value"):
             await admin(node, "kv.move", bucket="carts", destination="engine")
@@ -434,7 +440,8 @@ async def test_keys_move_in_both_directions_with_their_ttls(redis_url: str, dura
         expiring, lasting = await embedded.read("ttl"), await embedded.read("both")
         assert expiring is not None
         assert lasting is not None
-        assert (expiring.expires, lasting.expires) == (pytest.approx(1000.0, abs=PATIENCE), None)
+        assert expiring.expires == pytest.approx(1000.0, abs=PATIENCE)
+        assert lasting.expires is None
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -292,13 +292,14 @@ async def move(
         microos kv move sessions engine
         microos kv move stock cluster --durable
     """
-    from microos.kv._move import move_keys
+    from microos.kv._move import BucketMove
 
     source, target = node.kv._ends_of_move(bucket, destination == "engine", durable)
-    conflicts = 0
-    async for moved, conflicts in move_keys(source, target, overwrite=overwrite, wait=timeout):
-        yield KeysMoved(moved, conflicts)
-    if conflicts:
+    progress = BucketMove(source, target, overwrite=overwrite, wait=timeout)
+    yield KeysMoved(0, 0)  # The command's timeout applies to its first item.
+    while await progress.move_batch():
+        yield KeysMoved(progress.outcomes["moved"], progress.outcomes["conflict"])
+    if conflicts := progress.outcomes["conflict"]:
         raise ConflictError(
             f"{conflicts} keys of {bucket!r} have another value in the {destination}, and were not "
             "moved; stop all writers, and pass --overwrite to replace those values"
