@@ -13,7 +13,8 @@
 | `db.KIND.outbox` | commit and relay an event with a row; the peer inserts two rows | the same |
 
 The peer is SQLAlchemy Core in autocommit mode: with asyncpg for PostgreSQL, and otherwise with the
-synchronous driver in a thread pool. Run `tests/servers/fetch` to download the servers.
+synchronous driver in a thread pool. For Elasticsearch it is `AsyncElasticsearch`, with a connection
+and a request for each operation in flight. Run `tests/servers/fetch` to download the servers.
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ from _harness import (
     serve_rounds_with_asyncio,
     worker,
 )
+from elasticsearch import AsyncElasticsearch
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import microos.aio
 from microos.db._backend import NEVER
+from microos.db._search_engine import _hash
 from tests.servers.databases import running
 from tests.servers.programs import extend_path
 
@@ -60,6 +63,7 @@ OPERATIONS = {
     "sqlite": ("read", "create", "put"),
     "postgresql": ("read", "create", "put", "outbox"),
     "mariadb": ("read", "create", "put"),
+    "elasticsearch": ("read", "create", "put"),
 }
 
 
@@ -181,7 +185,36 @@ async def sqlalchemy_peer(kind: str, url: str) -> None:
     await serve(works)
 
 
-PEERS = dict.fromkeys(("sqlite", "postgresql", "mariadb"), sqlalchemy_peer)
+async def elasticsearch_peer(kind: str, url: str) -> None:
+    index, ids = "microos-orders", count()
+    hashes = [_hash(key(number)) for number in range(RECORDS)]
+
+    def document(id: str) -> dict[str, Any]:
+        times = {"_written": next(ids) + 1, "_created": 1, "_expires": NEVER}
+        return {"_key": id, **times, "_data": ORDER.model_dump_json(), **ORDER.model_dump()}
+
+    async def read(number: int) -> Order:
+        found = await client.get(index=index, id=hashes[number % RECORDS])
+        return Order.model_validate_json(found["_source"]["_data"])
+
+    def create(_: int) -> Awaitable[Any]:
+        id = f"peer-{next(ids)}"
+        return client.create(index=index, id=id, document=document(id))
+
+    def put(number: int) -> Awaitable[Any]:
+        return client.index(
+            index=index, id=hashes[number % RECORDS], document=document(key(number))
+        )
+
+    address = url.replace(kind, "http", 1)
+    async with AsyncElasticsearch(address, connections_per_node=IN_FLIGHT) as client:
+        await serve({"read": read, "create": create, "put": put})
+
+
+PEERS = {
+    **dict.fromkeys(("sqlite", "postgresql", "mariadb"), sqlalchemy_peer),
+    "elasticsearch": elasticsearch_peer,
+}
 
 
 def compare(

@@ -153,7 +153,9 @@ class DatabaseBackend(Protocol):
     `ImportError` that names the extra to install.
 
     A backend with transactions may also define `read_many(table, ids)`, which returns the existing
-    rows in any order. Concurrent reads and writes are then combined into batches.
+    rows in any order. Concurrent reads and writes are then combined into batches. A backend
+    without transactions must then also define `write_each(writes)`, which applies each write
+    independently and returns, for each, whether it was applied or else its exception.
 
     Example:
         >>> from microos.db import DatabaseBackend, StoredRow

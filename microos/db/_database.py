@@ -76,7 +76,9 @@ class Database:
         self.backend = backend
         self._wall = wall
         self._read_many: Any = getattr(backend, "read_many", None)
-        self.has_batches = backend.has_transactions and self._read_many is not None
+        self.has_batches = self._read_many is not None and (
+            backend.has_transactions or hasattr(backend, "write_each")
+        )
         """Whether `read_batch` and `write_batch` are available."""
         self._tables: dict[str, IndexedFields] = {}
         self._preparing = threading.Lock()
@@ -211,7 +213,12 @@ class Database:
                         values = self._indexed_values(request)
                         planned[key] = number, self._plan(request, values, found.get(key))
             writes = [write for _, each in planned.values() for write in each]
-            if writes and self.backend.write(writes):
+            if not self.backend.has_transactions:
+                outcomes = self.backend.write_each(writes)  # type: ignore[attr-defined]
+                for (number, (write,)), outcome in zip(planned.values(), outcomes, strict=True):
+                    if outcome is not False:
+                        results[number] = write.row.version if outcome is True else outcome
+            elif writes and self.backend.write(writes):
                 results = {number: each[0].row.version for number, each in planned.values()}
         except Exception as error:
             if self.backend.classify_error(error) is UncertainError:

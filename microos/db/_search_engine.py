@@ -55,11 +55,11 @@ Action = list[dict[str, Any]]
 """The lines of one action in a bulk request."""
 
 
-class _DocumentError(Exception):
-    """The failure of one document in a request that succeeded as a whole."""
+class _SearchEngineError(Exception):
+    """The failure of a read, or of one document in a request that succeeded as a whole."""
 
-    def __init__(self, status: int, error: Mapping[str, Any]) -> None:
-        super().__init__(f"{error['type']}: {error.get('reason')}")
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
         self.status_code = status
 
 
@@ -168,12 +168,18 @@ class SearchEngineBackend:
         """See `DatabaseBackend`."""
         body = {"ids": [_hash(id) for id in ids]}
         rows, guards = [], {}
-        for document in self._client.mget(index=self._index(table), body=body)["docs"]:
+        try:
+            documents = self._client.mget(index=self._index(table), body=body)["docs"]
+        except Exception as error:
+            if self.classify_error(error) is UncertainError:  # A read has no effect.
+                raise _SearchEngineError(503, str(error)) from error
+            raise
+        for document in documents:
             if document.get("found"):
                 rows.append(row := _row(document))
                 guards[row.id, row.version] = _guard(document)
             elif "error" in document and document["error"]["type"] != "index_not_found_exception":
-                raise _DocumentError(503, document["error"])
+                raise _SearchEngineError(503, document["error"]["reason"])
         vars(self._last_read)[table] = guards
         return rows
 
@@ -212,7 +218,10 @@ class SearchEngineBackend:
         response = self._client.bulk(body=[line for action in actions for line in action])
         return [
             "error" not in result
-            or (result["status"] != 409 and _DocumentError(result["status"], result["error"]))
+            or (
+                result["status"] != 409
+                and _SearchEngineError(result["status"], result["error"]["reason"])
+            )
             for item in response["items"]
             for result in item.values()
         ]

@@ -420,7 +420,8 @@ def test_each_request_in_a_batch_has_its_own_outcome(
     if not database.has_batches:
         pytest.skip("this database has no batches")
     schema, backend = TableDefinition("batches", {"n": "integer"}), database.backend
-    write, commits = backend.write, list[int]()
+    method = "write" if backend.has_transactions else "write_each"
+    write, commits = getattr(backend, method), list[int]()
 
     def request(id: str, n: object, mode: Any = "put", version: int | None = None) -> WriteRequest:
         return WriteRequest(
@@ -437,11 +438,11 @@ def test_each_request_in_a_batch_has_its_own_outcome(
             for row in rows
         ]
 
-    def counting(writes: Any) -> bool:
+    def counting(writes: Any) -> Any:
         commits.append(len(writes))
         return write(writes)
 
-    monkeypatch.setattr(backend, "write", counting)
+    monkeypatch.setattr(backend, method, counting)
     version = put(database, schema, "a", {"n": 0})
     put(database, schema, "b", {"n": 0})
     assert outcomes(
@@ -452,11 +453,11 @@ def test_each_request_in_a_batch_has_its_own_outcome(
         request("d", "text"),
     ) == [int, ConflictError, int, int, RejectedError]
     assert (stored(), commits) == ([1, 1, None, None], [1, 1, 3])
-    # Only the database notices this conflict, and rolls the whole batch back.
+    # Only the database notices this conflict, and may roll the whole batch back.
     assert outcomes(request("a", 3), request("b", 3, "create")) == [int, ConflictError]
     assert stored()[:2] == [3, 1]
     rows = [RowWrite("batches", StoredRow(id, 1, 1, NEVER, "{}"), {}, version) for id in "ab"]
-    assert not write(rows)
+    assert write(rows) == (False if backend.has_transactions else [False, False])
     found, missing = database.read_batch([(schema, "a"), (TableDefinition("absent"), "a")])
     assert (type(found), type(missing)) == (StoredRow, RejectedError)
 
@@ -468,7 +469,7 @@ def test_each_request_in_a_batch_has_its_own_outcome(
             raise OSError
 
         commits.clear()
-        monkeypatch.setattr(backend, "write", failing)
+        monkeypatch.setattr(backend, method, failing)
         monkeypatch.setattr(backend, "classify_error", lambda _, kind=kind: kind)
         assert outcomes(request("a", 4), request("b", 4)) == [OSError, OSError]
         assert commits == attempts
