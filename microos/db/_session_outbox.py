@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import iscoroutinefunction
-from typing import Any, Protocol, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from microos._base.codec import encode
 from microos._base.hashing import xxh3
@@ -18,13 +18,16 @@ from microos._portal.proxy import handle_of
 from microos.event._events import Events
 from microos.event._topic_handle import Topic
 
+if TYPE_CHECKING:  # These tell SQLAlchemy's classes apart without importing them.
 
-class _AsyncSession(Protocol):
-    async def commit(self) -> None: ...
+    class _AsyncSession(Protocol):
+        async def commit(self) -> None: ...
 
+    class _SyncSession(Protocol):
+        def commit(self) -> None: ...
 
-class _SyncSession(Protocol):
-    def commit(self) -> None: ...
+else:
+    _AsyncSession = _SyncSession = Any
 
 
 class Outbox:
