@@ -461,16 +461,20 @@ class Events(Handle):
             NoQuorumError: If there is no leader, so nothing was deleted.
             UncertainError: If the group may or may not have been deleted.
         """
-        if all(each.name != group for each in await self.groups()):
+        found = next((each for each in await self.groups() if each.name == group), None)
+        if found is None:
             raise RejectedError(
                 f"consumer group {group!r} does not exist, or you may not read its topics; check "
                 "`microos event groups` and `microos policy list`"
             )
         if not self._kernel.local.is_untrusted:
             self._consumer_groups.machine.authorize_deletion(group, self._access)
-        await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
-        if self._broker is not None:  # Only now has the deletion certainly been authorized.
+        if self._broker is not None and not found.consumers:
+            # The offsets go first, because only a listed group can be deleted again.
+            if not self._access.runs(found.service):
+                self._access.require_scope("event.delete_group", "microos:event:write")
             await self._broker.delete_group(group)
+        await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
     async def retention(
         self,

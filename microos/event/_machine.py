@@ -111,6 +111,11 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     repeated: tuple[int, ...] = ()
     """The indexes of the records that were duplicates, and so weren't appended."""
 
+    def part(self, start: int, end: int) -> "PublishResult":
+        """Return the result for a slice of the records."""
+        repeated = tuple(i - start for i in self.repeated if start <= i < end)
+        return PublishResult(self.positions[start:end], repeated)
+
 
 class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The result of `SetRetention` and `PausePublishing`."""

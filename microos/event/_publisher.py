@@ -129,5 +129,4 @@ class EventPublisher:
         end = 0
         for request in requests:
             begin, end = end, end + len(request.records)
-            repeated = tuple(i - begin for i in result.repeated if begin <= i < end)
-            request.result = PublishResult(result.positions[begin:end], repeated)
+            request.result = result.part(begin, end)

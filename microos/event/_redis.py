@@ -16,6 +16,8 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -23,6 +25,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.scheduler import Scheduler, Waiter
 from microos._cluster.kernel import Kernel
 from microos.errors import (
     MicroosError,
@@ -110,9 +113,8 @@ class _RedisPublish(msgspec.Struct, eq=False):
     """The records and the outcome of one call to `publish`."""
 
     records: Sequence[bytes]
-    is_sent: bool = False
-    result: PublishResult | MicroosError | None = None
-    done: trio.Event = msgspec.field(default_factory=trio.Event)
+    scheduler: Scheduler
+    done: Waiter[PublishResult]
 
 
 class RedisLog:
@@ -138,7 +140,7 @@ class RedisLog:
         self._limiter = trio.CapacityLimiter(THREADS)
         self._requests: deque[_RedisPublish] = deque()
         """The requests that haven't been sent yet."""
-        self._is_sending = False
+        self._is_woken = self._is_sending = False
         self._newest = 0
         """The highest position that this node has seen."""
         self._changed = trio.Event()
@@ -157,8 +159,10 @@ class RedisLog:
 
     # Publishing.
 
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """See `EventStore`.
+    async def publish(
+        self, records: Sequence[bytes], *, timeout: float, scheduler: Scheduler | None = None
+    ) -> PublishResult:
+        """See `EventStore`. Given its scheduler, this can run in the application's event loop.
 
         Raises:
             UnavailableError: If Redis is unreachable. Nothing was stored.
@@ -166,69 +170,70 @@ class RedisLog:
             RejectedError: If Redis rejects the write, for example because the server is out of
                 memory.
         """
-        request = _RedisPublish(records)
+        scheduler = scheduler or self._kernel.calls.scheduler
+        request = _RedisPublish(records, scheduler, scheduler.waiter())
         self._requests.append(request)
-        if not self._is_sending:
-            self._is_sending = True
-            self._kernel.tasks.spawn(self._send)
-        try:
-            with self._clock.timeout_at(self._clock.now() + timeout):
-                await request.done.wait()
-        finally:
-            if not request.is_sent:
+        if not self._is_woken:
+            self._is_woken = True
+            scheduler.call_in_node(self._start_sending)
+        is_sent = True
+
+        def withdraw() -> None:
+            nonlocal is_sent
+            with suppress(ValueError):  # This races with `_send`, and exactly one side succeeds.
                 self._requests.remove(request)
-        if not request.is_sent:
-            raise UnavailableError(
-                f"event.backend: the request timed out after {timeout:g} s and was not sent "
-                "because earlier Redis requests are still pending; check the Redis server"
-            )
-        if request.result is None:
+                is_sent = False
+
+        with scheduler.timeout_at(self._clock.now() + timeout):
+            return await request.done.wait(withdraw)
+        if is_sent:
             raise _uncertain(f"no response within {timeout:g} s", "deadline")
-        if isinstance(request.result, MicroosError):
-            raise request.result
-        return request.result
+        raise UnavailableError(
+            f"event.backend: the request timed out after {timeout:g} s and was not sent "
+            "because earlier Redis requests are still pending; check the Redis server"
+        )
+
+    def _start_sending(self) -> None:
+        self._is_woken = False
+        if not self._is_sending:
+            self._is_sending = self._kernel.tasks.spawn(self._send)
 
     async def _send(self) -> None:
-        """Drain the request queue, pipelining whatever accumulates during each round trip."""
+        """Drain the request queue, combining whatever accumulates during each round trip."""
         while self._requests:
-            requests, size = [], 0
-            while self._requests and size < limits.EVENT_BATCH_BYTES:
-                request = self._requests.popleft()
-                request.is_sent = True
-                requests.append(request)
-                size += sum(map(len, request.records))
+            requests, records, size = [], list[bytes](), 0
+            with suppress(IndexError):
+                while size < limits.EVENT_BATCH_BYTES:
+                    requests.append(self._requests.popleft())
+                    records += requests[-1].records
+                    size += sum(map(len, requests[-1].records))
+            result: PublishResult | MicroosError
             try:
-                await self._run(partial(self._publish, requests))
+                result = await self._run(partial(self._publish, records))
             except MicroosError as error:
-                for request in requests:
-                    request.result = error
-            for request in requests:
-                request.done.set()
+                result = error
+            end = 0
+            for each in requests:
+                start, end = end, end + len(each.records)
+                own = copy(result) if isinstance(result, MicroosError) else result.part(start, end)
+                each.scheduler.call_threadsafe(partial(each.done.settle, own))
         self._is_sending = False
 
-    def _publish(self, requests: Sequence[_RedisPublish]) -> None:
+    def _publish(self, records: Sequence[bytes]) -> PublishResult:
         pool = self._client.connection_pool
         # `get_connection` connects if necessary. After this point, an error may mean that the
-        # requests were sent.
+        # request was sent.
         connection = pool.get_connection()
-        left = deque(requests)
         try:
-            commands = [self._command(request.records) for request in requests]
-            connection.send_packed_command(connection.pack_commands(commands))
-            while left:
-                try:
-                    positions, repeated = connection.read_response()
-                    left[0].result = PublishResult(
-                        tuple(map(_position, positions)), tuple(repeated)
-                    )
-                except self._redis.ResponseError as error:
-                    left[0].result = _rejected(error)
-                left.popleft()
+            connection.send_command(*self._command(records))
+            positions, repeated = connection.read_response()
+        except self._redis.ResponseError:
+            raise
         except (self._redis.RedisError, OSError) as error:
-            for request in left:
-                request.result = _uncertain(str(error), "connection_lost")
+            raise _uncertain(str(error), "connection_lost") from error
         finally:
             pool.release(connection)
+        return PublishResult(tuple(map(_position, positions)), tuple(repeated))
 
     def _command(self, records: Sequence[bytes]) -> tuple[Any, ...]:
         keys = [self._stream, self._state]

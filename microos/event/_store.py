@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
+from microos._base.scheduler import Scheduler
 from microos.event._chunk import EventFilter
 from microos.event._machine import PublishResult, Retention, SetRetention
 from microos.event._record import EventRecord, StoredEvent
@@ -114,8 +115,10 @@ class EventBroker(Protocol):
     def check_topic(self, topic: str) -> None:
         """Raise `ValueError` if the broker doesn't allow a topic's name."""
 
-    async def publish(self, records: Sequence[EventRecord], timeout: float) -> list[int]:
-        """Append records that have IDs, and return their positions.
+    async def publish(
+        self, records: Sequence[EventRecord], timeout: float, scheduler: Scheduler
+    ) -> list[int]:
+        """Append records that have IDs, and return their positions. Runs in any event loop.
 
         Raises:
             UncertainError: If any of the records may have been stored.

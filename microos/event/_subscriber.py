@@ -312,7 +312,8 @@ class GroupConsumer:
         """
         self.core: ConsumerCore | None = None
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
-        self.is_member = False
+        self.session: NodeSession | None = None
+        """The session under which this consumer has joined its group."""
         self._can_read = True
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
@@ -403,7 +404,7 @@ class GroupConsumer:
             unregister = session.on_lost(scope.cancel)
             try:
                 await self._join(session)
-                self.is_member = True
+                self.session = session
                 self.has_joined.set()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, core, session, nursery)
@@ -412,7 +413,7 @@ class GroupConsumer:
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
-                self.core, self.is_member = None, False
+                self.core = self.session = None
                 for each in self._groups.consumers:
                     each.notify()
                 unregister()

@@ -9,6 +9,7 @@ import msgspec
 
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.handle import Handle, any_thread, in_caller, in_node
+from microos._cluster.data_path.calls import DataPath
 from microos._telemetry.span import EVENT_ID
 from microos._values import Codec, codec_of
 from microos._values.times import Duration, Instant
@@ -174,7 +175,10 @@ class Topic(Handle, Generic[T]):
             for i, value in enumerate(values)
         ]
         due = 0.0 if delay is None and at is None else self._tasks()._due_time(delay, at)
-        return await in_node(self._store(records, timeout, due))
+        if not due and self._writer.skips_node(self.name):
+            paths = self._writer._kernel.paths
+            return await paths.run(self._store, records, timeout, needs_loop=True)
+        return await in_node(self._store(None, records, timeout, due))
 
     def _outbox_record(
         self, value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
@@ -189,14 +193,19 @@ class Topic(Handle, Generic[T]):
             return msgspec.structs.replace(record, span=span._encode_event_context())
 
     async def _store(
-        self, records: Sequence[EventRecord], timeout: float, due: float = 0.0
+        self,
+        path: DataPath | None,
+        records: Sequence[EventRecord],
+        timeout: float,
+        due: float = 0.0,
     ) -> list[str]:
         self._writer.require_write(self.name)
         if due and records:
             ids: list[str] = await self._tasks()._delay_events(records, due, timeout)
             return ids
         records = [*map(self._writer.with_id, records)]
-        positions = await self._writer.append(self.name, records, timeout)
+        scheduler = None if path is None else path.scheduler
+        positions = await self._writer.append(self.name, records, timeout, scheduler=scheduler)
         return list(map(effective_id, records, positions))
 
     @any_thread

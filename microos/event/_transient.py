@@ -294,6 +294,10 @@ class MessageBus:
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
 
+    def may_have_subscribers(self, topic: str) -> bool:
+        """Return False if `forward_event` is known to be pointless. Thread-safe."""
+        return self._targets.get(topic) != ()
+
     def _has_room(self, node_id: NodeId) -> bool:
         """Return whether a node is below its limit of unacknowledged messages."""
         outbox = self._outboxes.get(node_id)

@@ -12,6 +12,8 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.handle import context_for_node
+from microos._base.scheduler import Scheduler
 from microos._cluster.kernel import Kernel
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span import EVENT_ID
@@ -77,6 +79,12 @@ class EventWriter:
         """Return whether a topic's events go to the broker rather than to the store."""
         return self._broker is not None and is_broker_topic(topic)
 
+    def skips_node(self, topic: str) -> bool:
+        """Return whether a topic's backend accepts events straight from the application's loop."""
+        if self._broker is None:
+            return bool(self._kernel.settings.event.backend)
+        return is_broker_topic(topic)
+
     def require_write(self, topic: str) -> None:
         """Raise `UnauthorizedError` unless the caller may publish to `topic`."""
         require_write(self._kernel.access, topic)
@@ -94,6 +102,7 @@ class EventWriter:
         timeout: float,
         *,
         is_relayed: bool = False,
+        scheduler: Scheduler | None = None,
     ) -> list[int]:
         """Append records in order, and return their positions.
 
@@ -101,6 +110,7 @@ class EventWriter:
             topic: The label for traces and metrics. The records themselves may have other topics.
             is_relayed: Whether the records come from other publishers. They continue their own
                 traces, and have already been authorized.
+            scheduler: The application's event loop, if this runs there (see `skips_node`).
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
@@ -122,7 +132,7 @@ class EventWriter:
                 )
                 for record in records
             ]
-            for publish in self._batches(records, timeout):
+            for publish in self._batches(records, timeout, scheduler):
                 try:
                     published = await publish()
                 except MicroosError as error:
@@ -138,41 +148,51 @@ class EventWriter:
                     record = records[len(positions)]
                     positions.append(position)
                     is_task = record.topic.startswith(TASK_PREFIX)
-                    if i not in repeated and not (is_task or original_id(record)):
-                        payload = _message_payload(record, is_relayed=is_relayed)
-                        self._messages.forward_event(
-                            record.topic, payload, record.span, is_relayed=is_relayed
-                        )
+                    if i in repeated or is_task or original_id(record):
+                        continue
+                    if scheduler is None:
+                        self._forward(record, is_relayed)
+                    elif self._messages.may_have_subscribers(record.topic):
+                        forward = partial(self._forward, record, is_relayed)
+                        scheduler.call_in_node(partial(context_for_node().run, forward))
             ids = map(effective_id, records, positions[:TRACED_IDS_MAX])
             span._fields = {EVENT_ID: " ".join(ids)[: limits.SPAN_TEXT_MAX]}
         return positions
 
+    def _forward(self, record: EventRecord, is_relayed: bool) -> None:
+        payload = _message_payload(record, is_relayed=is_relayed)
+        self._messages.forward_event(record.topic, payload, record.span, is_relayed=is_relayed)
+
     def _batches(
-        self, records: Sequence[EventRecord], timeout: float
+        self, records: Sequence[EventRecord], timeout: float, scheduler: Scheduler | None
     ) -> Iterator[Callable[[], Awaitable[PublishResult]]]:
         """Yield a function for each batch, which stores it."""
+        options = {"scheduler": scheduler} if scheduler else {}
         for is_in_broker, run in groupby(records, lambda record: self.is_in_broker(record.topic)):
             if is_in_broker:
                 for batch in in_batches(run, lambda record: (record.data,)):
-                    yield partial(self._publish_to_broker, batch, timeout)
+                    yield partial(self._publish_to_broker, batch, timeout, scheduler)
             else:
                 for part in in_batches(map(encode, run), lambda record: (record,)):
-                    yield partial(self._store.publish, part, timeout=timeout)
+                    yield partial(self._store.publish, part, timeout=timeout, **options)
 
-    async def _publish_to_broker(self, records: list[EventRecord], timeout: float) -> PublishResult:
+    async def _publish_to_broker(
+        self, records: list[EventRecord], timeout: float, scheduler: Scheduler | None = None
+    ) -> PublishResult:
         assert self._broker is not None
         records = [*map(self.with_id, records)]
-        return PublishResult(tuple(await self._broker.publish(records, timeout)))
+        scheduler = scheduler or self._kernel.calls.scheduler
+        return PublishResult(tuple(await self._broker.publish(records, timeout, scheduler)))
 
     async def append_dead_letter(self, record: EventRecord) -> int:
         """Store a dead letter, and return its position.
 
         The broker gets a copy of its own events' dead letters, for other consumers and tools.
         """
+        (position,) = await self.append(record.topic, [record], TIMEOUT)
         if self.is_in_broker(record.topic.removesuffix(DEAD_LETTER_SUFFIX)):
             copy = msgspec.structs.replace(record, time=int(self._clock.wall() * 1e6))
             await self._publish_to_broker([copy], TIMEOUT)
-        (position,) = await self.append(record.topic, [record], TIMEOUT)
         return position
 
     def record(

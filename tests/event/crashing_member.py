@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 
 import trio
 
@@ -11,7 +12,9 @@ import microos
 mailer = microos.Service("mailer")
 
 
-@mailer.on("order.*", group="mailer", durable=True)
+@mailer.on(
+    "order.*", group="mailer", durable=True, attempts=int(sys.argv[1]) if sys.argv[1:] else 20
+)
 async def mail(value: int) -> None:
     os._exit(1)
 

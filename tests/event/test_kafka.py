@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pydantic
@@ -222,6 +225,25 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
     assert handled == [0, *range(2, total)]
 
 
+async def test_an_event_that_crashes_its_consumers_becomes_a_dead_letter(kafka: str) -> None:
+    url = kafka + "&session.timeout.ms=2000"
+    async with opened(url) as (member, _), trio.open_nursery() as nursery:
+        environment = {"MICROOS_NODE": member.address, "MICROOS_EVENT__BACKEND": url}
+        command = [sys.executable, str(Path(__file__).with_name("crashing_member.py")), "1"]
+
+        async def keep_restarting() -> None:
+            while True:
+                await trio.run_process(command, env=os.environ | environment, check=False)
+
+        await member.event.topic("order.placed", int).publish(1)
+        nursery.start_soon(keep_restarting)
+        await until(member.event.groups)
+        await until(member.event.dead_letters, "mailer")
+        (letter,) = await member.event.dead_letters("mailer")
+        nursery.cancel_scope.cancel()
+    assert "the process crashed on every attempt" in letter.error
+
+
 async def test_nothing_is_lost_when_the_broker_is_killed(
     kafka: str, kafka_server: KafkaServer
 ) -> None:
@@ -234,7 +256,8 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
     async def is_reported(node: Node, expected: bool) -> bool:
         return any(problem for _, _, problem, _ in node._kernel.engines.report()) == expected
 
-    async with opened(kafka, ledger.service, mailer) as (member, client):
+    url = kafka + "&session.timeout.ms=4000&message.timeout.ms=4000"
+    async with opened(url, ledger.service, mailer) as (member, client):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ledger.publish, client)
             await ledger.progress()
@@ -256,7 +279,7 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
         assert list(dict.fromkeys(numbers)) == sorted(set(numbers))
 
 
-async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Any) -> None:
+async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Path) -> None:
     shop, handled = Service("shop"), list[int]()
 
     @shop.on("order.placed", group="shop", durable=True, start="latest")

@@ -66,7 +66,7 @@ async def conform(nodes: Sequence[Node]) -> None:
 
     await ignore_repeated_ids(nodes)
     events = await first.search(limit=100)
-    for node in nodes:
+    for node in nodes[is_partitioned(nodes[0]) :]:  # Members and clients read Kafka alike.
         await search(node, events)
     for node in nodes:
         await subscribe(node, events)

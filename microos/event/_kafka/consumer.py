@@ -9,9 +9,9 @@ rebalance waits for them: the revocation callback returns once the running handl
 their progress is committed, so that two consumers never run the same key. The poll interval is
 therefore derived from the handler's timeout.
 
-Group membership is a lease. If Kafka evicts this consumer, or if the polling thread makes no round
-within the session timeout, because the process was paused or a commit hangs, the handlers are
-cancelled and the consumer rejoins.
+Group membership is a lease that each successful commit renews, because librdkafka doesn't expose
+its heartbeats. If Kafka evicts this consumer, or no commit succeeds within the session timeout, the
+handlers are cancelled and the consumer rejoins.
 
 The handler also has an ordinary `GroupConsumer`, its *twin*. That one registers the group with the
 cluster, and delivers whatever is in the cluster's own log: platform events, dead letters, and
@@ -22,6 +22,7 @@ operators list, retry and skip them in the usual way.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -73,6 +74,12 @@ PAUSE_AFTER = 0.5
 Pausing discards what librdkafka has prefetched, so it is too expensive for routine backpressure.
 """
 
+COMMIT_DELAY_PER_EVENT = 1e-4
+"""Seconds by which each event in memory delays the next commit, whose cost grows with them."""
+
+RENEWALS = 4
+"""The minimum number of commits per session timeout."""
+
 POLL_INTERVAL_MARGIN = 300.0
 """Seconds by which `max.poll.interval.ms` exceeds the handler's timeout."""
 
@@ -110,13 +117,13 @@ class KafkaConsumer(GroupConsumer):
         self._has_news = trio.Event()
 
     def stall(self) -> None:
-        """Do nothing, because Kafka's events don't depend on the cluster's log."""
+        """Do nothing, because Kafka's events don't depend on this node's disk."""
 
     async def _open_session(self) -> NodeSession:
-        while not self._twin.is_member:  # The cluster decides who may use the group's name.
-            if self._twin.has_joined.is_set() and self._twin.core is None:
-                self.has_joined.set()  # The twin has reported its rejection.
-            await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL / 5)
+        await self._twin.has_joined.wait()
+        while self._twin.session is None:  # The cluster decides who may use the group's name.
+            self.has_joined.set()  # The twin has reported its rejection.
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         for topic in self._patterns:
             if "*" not in topic:
                 await self.cluster.run(self.cluster.create, topic)
@@ -128,7 +135,7 @@ class KafkaConsumer(GroupConsumer):
         require_read(self._kernel.access, self.declared.patterns)
         declared, self._queued, self._errors = self.declared, set(), {}
         group = self._groups.machine.groups.get(declared.group)
-        if group is None:
+        if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
         core = self.core = PushedConsumerCore(
             attempts=declared.attempts,
@@ -137,10 +144,13 @@ class KafkaConsumer(GroupConsumer):
             may_isolate=self._may_isolate,
         )
         self.has_joined.set()  # The group's start is fixed, so it can't miss an event any more.
+        # The twin's lease also covers a hung event loop and the revocation of this node.
+        unregister = self._twin.session.on_lost(partial(session.end, "expired"))
+        has_stopped = trio.Event()
         try:
             async with trio.open_nursery() as nursery:
                 session.on_lost(nursery.cancel_scope.cancel)
-                member = _Membership(self, core, session, nursery, group.since)
+                member = _Membership(self, core, session, nursery, has_stopped, group.since)
                 nursery.start_soon(self._discover, member)
                 nursery.start_soon(self._report)
                 nursery.start_soon(self._wake, core, session, nursery)
@@ -151,6 +161,8 @@ class KafkaConsumer(GroupConsumer):
         finally:
             session.end("revoked")
             self.core = None
+            unregister()
+            has_stopped.set()
         await poller.has_exited.wait()
         if poller.error is not None:
             raise poller.error
@@ -188,6 +200,8 @@ class KafkaConsumer(GroupConsumer):
         topic, text = decode_record(stored.record).topic, shorten_error(error)
         failure = FailedAttempt(stored.position, 0, topic, text, self._clock.wall(), is_final)
         self._errors[stored.position] = failure
+        if isinstance(self.core, PushedConsumerCore):
+            self.core.touch(stored)
 
     def note_progress(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
@@ -249,6 +263,7 @@ class _Membership:
         core: PushedConsumerCore,
         session: NodeSession,
         nursery: trio.Nursery,
+        has_stopped: trio.Event,
         since: float,
     ) -> None:
         self._consumer = consumer
@@ -256,6 +271,7 @@ class _Membership:
         self._core = core
         self._session = session
         self._dispatch = partial(consumer._dispatch, core, session, nursery)
+        self._has_stopped = has_stopped
         self.since = since
         """The Unix time at which the group starts in a partition without a committed offset."""
         self.topics: list[str] = []
@@ -265,10 +281,13 @@ class _Membership:
         self._paused: set[Partition] = set()
         self._full_since = inf
         self._commit_at = 0.0
+        self._confirmed_at = self._clock.now()
+        """When the last commit was ordered. It has succeeded by the next call to `exchange`."""
 
     async def assign(self, assigned: dict[Partition, tuple[PartitionProgress, int]]) -> None:
         """Take over partitions, given each one's progress and the position of its last event."""
         self._partitions, self._paused = list(assigned), set()
+        self._confirmed_at = self._clock.now()
         self._numbers = {partition: number for number, partition in enumerate(assigned)}
         for number, (progress, end) in enumerate(assigned.values()):
             self._core.assign(msgspec.structs.replace(progress, partition=number), end)
@@ -276,8 +295,11 @@ class _Membership:
     async def exchange(self, batch: _Batch, is_revoked: bool) -> _Orders:
         """Accept new events and return the next orders, once the last ones are carried out."""
         core, consumer, now = self._core, self._consumer, self._clock.now()
-        await self.keep_alive()
         core.committed()
+        session = self._session
+        session.renew((self._confirmed_at if core.partitions else now) + session.ttl)
+        if session.lost:
+            raise _MembershipLostError
         for partition, (events, until) in batch.items():
             if partition in self._numbers:
                 core.push(self._numbers[partition], events, until)
@@ -293,27 +315,31 @@ class _Membership:
                     await consumer._progressed.park()
                     if not (is_revoked or must_leave or self._is_full()):
                         break
-            await self.keep_alive()
             orders.may_poll = not self._is_full()
-        if core.is_urgent or (now >= self._commit_at and (core.has_progress or consumer._errors)):
-            self._commit_at = now + COMMIT_INTERVAL
+        if now >= self._confirmed_at + session.ttl / RENEWALS:
+            core.touch()
+            self._commit_at = now
+        if core.is_urgent or (now >= self._commit_at and core.has_progress):
+            backlog = sum(map(core.backlog, core.partitions))
+            self._commit_at = now + COMMIT_INTERVAL + backlog * COMMIT_DELAY_PER_EVENT
             for progress in core.prepare_commit(consumer._queued.copy()):
                 partition = self._partitions[progress.partition]
                 base = base_position(*partition)
                 orders.commits.append(consumer.cluster.at(partition, *to_commit(progress, base)))
                 consumer.note_progress(progress, base)
+        if session.lost:  # Cancelled handlers leave the core in an undefined state.
+            raise _MembershipLostError
+        if orders.commits:
+            self._confirmed_at = now
         orders.paused, orders.has_partitions = self._paused.copy(), bool(core.partitions)
         return orders
 
-    async def keep_alive(self) -> None:
-        """Renew the session, or raise if it has been lost."""
-        if self._session.lost:
-            raise _MembershipLostError
-        self._session.renew(self._clock.now() + self._session.ttl)
-
-    async def end(self) -> None:
-        """Cancel the handlers."""
+    async def end(self) -> float:
+        """Cancel the handlers, and return the seconds to wait before leaving the group."""
         self._session.end("revoked")
+        await self._has_stopped.wait()
+        # Like any lease, the partitions are left to expire if threads outlast the grace period.
+        return self._session.ttl if self._consumer._leases.overdue.is_reached else 0.0
 
     async def report(self, problem: str) -> None:
         self._consumer._report_failure("", problem)
@@ -342,11 +368,14 @@ class _Poller:
         self._hint = hint
         self._token = trio.lowlevel.current_trio_token()
         self._paused: set[Partition] = set()
-        self._revocations = 0
+        self._rebalances = 0
+        """The number of callbacks so far."""
+        self._next: dict[Partition, int] = {}
+        """The offset that should come next in each assigned partition."""
         self._is_lost = False
         self._problem = ""
         self.has_exited = trio.Event()
-        self.error: MicroosError | None = None
+        self.error: MicroosError | None = UnavailableError("the consumer lost its partitions")
 
     def start(self, group: str, handler_timeout: float) -> None:
         interval = int(min(handler_timeout + POLL_INTERVAL_MARGIN, 86_400) * 1000)
@@ -364,14 +393,15 @@ class _Poller:
         try:
             consumer = Consumer(options)
             self._poll(consumer)
+            self.error = None
         except KafkaException as error:
             self.error = self._cluster.translate(error.args[0])
         except _MembershipLostError:
-            self.error = UnavailableError("the consumer has lost its partitions")
+            pass
         finally:
             self._is_lost = True
             with suppress(_MembershipLostError):
-                self._call(self._member.end)
+                time.sleep(self._call(self._member.end))
             if consumer is not None:
                 with suppress(KafkaException):
                     consumer.close()
@@ -404,11 +434,12 @@ class _Poller:
         batch = _Batch()
         messages = [first] if (first := consumer.poll(timeout)) is not None else []
         if messages:
-            revocations = self._revocations
+            rebalances = self._rebalances
             messages += consumer.consume(limits.EVENTS_PENDING, 0)
-            if revocations != self._revocations:
-                # The records belong to the previous assignment, and their next owner rereads them.
-                return batch
+            if rebalances != self._rebalances:
+                if self._next:  # It is impossible to tell which assignment each record belongs to.
+                    raise _MembershipLostError
+                return batch  # The next owner rereads the records.
         for message in messages:
             error = message.error()
             if error is None or error.code() == KafkaError._PARTITION_EOF:
@@ -416,6 +447,11 @@ class _Poller:
                 partition = topic, message.partition()
                 events = batch[partition][0] if partition in batch else []
                 if error is None:
+                    if (offset := message.offset()) < self._next.get(partition, 0):
+                        # Kafka has lost events and reuses their offsets, which we would skip.
+                        self._commit(consumer, [self._cluster.at(partition, offset)])
+                        raise _MembershipLostError
+                    self._next[partition] = offset + 1
                     events.append(self._cluster.event_of(message, self._hint))
                 # The end of a partition may follow offsets without events, such as commit markers.
                 until = base_position(*partition) + message.offset() - (error is not None)
@@ -448,36 +484,51 @@ class _Poller:
     # Rebalancing. librdkafka calls these methods while it is being polled.
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._rebalances += 1
         if self._is_lost or not partitions:
             return
         cluster, assigned, claims = self._cluster, {}, []
         committed = {cluster.partition_of(p): p for p in consumer.committed(partitions, TIMEOUT)}
         if error := next((each.error for each in committed.values() if each.error), None):
             raise KafkaException(error)
-        ends = cluster.offsets(committed, None)
+        firsts, ends = cluster.offsets(committed, 0), cluster.offsets(committed, None)
         new = [each for each, found in committed.items() if found.offset < 0]
         starts = cluster.offsets(new, self._member.since)
         for partition, found in committed.items():
             base = base_position(*partition)
             progress = from_commit(starts.get(partition, found.offset), found.metadata, base)
-            if partition not in starts and progress.position >= base + ends[partition]:
-                # Kafka has lost events or the topic was recreated, so offsets are being reused.
-                progress = from_commit(cluster.offsets([partition], 0)[partition], None, base)
+            first, end = firsts[partition], ends[partition]
+            if partition not in starts and (
+                found.offset < first or progress.position >= base + end
+            ):
+                self._call(
+                    self._member.report,
+                    f"event.backend: Kafka has deleted or lost events of {partition[0]!r} that may "
+                    f"not have been handled; partition {partition[1]} restarts at offset {first}",
+                )
+                progress = from_commit(first, None, base)
             crashes = min(2, progress.crashes + (not progress.releases))
             progress = msgspec.structs.replace(progress, crashes=crashes, releases=False)
-            assigned[partition] = progress, base + ends[partition] - 1
+            assigned[partition] = progress, base + end - 1
             claims.append(cluster.at(partition, *to_commit(progress, base)))
         # Mark the partitions as owned first, so that even an immediate crash is noticed.
         self._commit(consumer, claims)
         consumer.assign(
             [TopicPartition(each.topic, each.partition, each.offset) for each in claims]
         )
+        self._next = {cluster.partition_of(each): each.offset for each in claims}
         self._call(self._member.assign, assigned)
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        self._revocations += 1
-        while not self._is_lost and self._exchange(consumer, {}, is_revoked=True).has_partitions:
-            pass
+        self._rebalances, self._next = self._rebalances + 1, {}
+        try:
+            while (
+                not self._is_lost and self._exchange(consumer, {}, is_revoked=True).has_partitions
+            ):
+                pass
+        except (KafkaException, _MembershipLostError):
+            self._call(self._member.end)  # The partitions are released as soon as we return.
+            raise
         self._pause(consumer, set())  # librdkafka would remember it for the next assignment.
 
     def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:

@@ -1,8 +1,8 @@
 """Publishes events through an idempotent producer, which waits for all in-sync replicas.
 
-    node's thread ─ produce ─▶ librdkafka's queue ─▶ broker
-          ▲                                            │
-          └── one wakeup per batch ── polling thread ◀─┘ delivery reports
+    caller's loop ─ produce ─▶ librdkafka's queue ─▶ broker
+          ▲                                            │ delivery reports
+          └── node's thread ◀──── polling thread ◀─────┘ (one wakeup per batch)
 
 A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain
 unless the broker rejected it. During an outage, callers are therefore turned away beforehand.
@@ -23,6 +23,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.kafka_url import LEGAL_TOPIC
+from microos._base.scheduler import Scheduler, Waiter
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -56,8 +57,9 @@ class _Deliveries(msgspec.Struct, eq=False):
 
     positions: list[int]
     missing: int
+    scheduler: Scheduler
+    done: Waiter[None]
     error: KafkaError | None = None
-    done: trio.Event = msgspec.field(default_factory=trio.Event)
 
 
 class KafkaProducer:
@@ -80,15 +82,19 @@ class KafkaProducer:
         """Make the polling thread exit, which disconnects."""
         self._producer = None
 
-    async def publish(self, records: Sequence[EventRecord], timeout: float) -> list[int]:
+    async def publish(
+        self, records: Sequence[EventRecord], timeout: float, scheduler: Scheduler
+    ) -> list[int]:
         """See `EventBroker`."""
         deliveries, prefix = None, self._cluster.url.prefix
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with scheduler.timeout_at(self._clock.now() + timeout):
             topics = {record.topic for record in records}
-            if self._is_down or self._preparing.locked() or not topics <= self._topics:
-                await self._prepare(topics)
-            producer = self._producer or self._connect()
-            deliveries = _Deliveries([0] * len(records), len(records))
+            producer = self._producer
+            if producer is None or self._is_down or not topics <= self._topics:
+                producer = await scheduler.in_node(self._prepare(topics))
+            deliveries = _Deliveries(
+                [0] * len(records), len(records), scheduler, scheduler.waiter()
+            )
             for i, record in enumerate(records):
                 value, headers = to_kafka(record, self._cluster.name)
                 try:
@@ -102,7 +108,7 @@ class KafkaProducer:
                     )
                 except (BufferError, KafkaException) as error:
                     raise self._not_queued(error, i) from None
-            await deliveries.done.wait()
+            await deliveries.done.wait(lambda: None)
         if deliveries is None:
             raise UnavailableError(
                 f"event.backend: Kafka did not respond within {timeout:g} s, so nothing was "
@@ -119,7 +125,7 @@ class KafkaProducer:
             raise failure
         raise _uncertain(self._cluster.describe(deliveries.error), "connection_lost")
 
-    async def _prepare(self, topics: set[str]) -> None:
+    async def _prepare(self, topics: set[str]) -> Producer:
         """Wait until Kafka is reachable and has the topics. Callers proceed in order."""
         async with self._preparing:
             if self._is_down:
@@ -145,6 +151,7 @@ class KafkaProducer:
                     self._is_down = True
                     raise
                 self._topics.add(topic)
+            return self._producer or self._connect()
 
     def _not_queued(self, error: BufferError | KafkaException, queued: int) -> MicroosError:
         failure: MicroosError
@@ -191,7 +198,7 @@ class KafkaProducer:
                 deliveries.error = error
             deliveries.missing -= 1
             if not deliveries.missing:
-                deliveries.done.set()
+                deliveries.scheduler.call_threadsafe(partial(deliveries.done.settle, None))
 
 
 def _uncertain(detail: str, reason: str) -> UncertainError:

@@ -11,13 +11,15 @@ has been handled, continue counting attempts, and tell whether its predecessor c
 from __future__ import annotations
 
 import zlib
-from base64 import b85decode, b85encode
+from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate
+from operator import attrgetter, sub
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.codec import DECODE_ERRORS
 from microos.event._consumer import ConsumerCore
 from microos.event._group_machine import PartitionProgress, UnackedEvent
 from microos.event._record import StoredEvent
@@ -34,20 +36,28 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     position: int
     crashes: int
     is_released: bool
-    pending: list[UnackedEvent]
+    gaps: list[int]
+    """The distance of each pending event from the previous one, which compresses well."""
+    attempted: dict[int, tuple[int, bool, int]]
+    """The other fields of `UnackedEvent`, by position, where they aren't all zero."""
 
 
 def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
     """Return the offset and the metadata to commit for a partition with a base position."""
-    pending, position = sorted(progress.pending, key=lambda each: each.position), progress.position
+    pending, position = sorted(progress.pending, key=attrgetter("position")), progress.position
     first = pending[0].position if pending else position + 1
     while True:
-        relative = [
-            UnackedEvent(each.position - first, each.attempts, each.is_running, each.crashes)
+        positions = [first, *(each.position for each in pending)]
+        attempted = {
+            each.position - first: (each.attempts, each.is_running, each.crashes)
             for each in pending
-        ]
-        metadata = _OffsetMetadata(position - first, progress.crashes, progress.releases, relative)
-        text = MARK + b85encode(zlib.compress(encode(metadata), 1)).decode()
+            if each.attempts or each.is_running or each.crashes
+        }
+        gaps = [*map(sub, positions[1:], positions)]
+        metadata = _OffsetMetadata(
+            position - first, progress.crashes, progress.releases, gaps, attempted
+        )
+        text = MARK + b64encode(zlib.compress(msgspec.msgpack.encode(metadata), 1)).decode()
         if len(text) <= METADATA_MAX:
             return first - base, text
         # Treat the later events as unread, at the price of redelivering some.
@@ -59,11 +69,11 @@ def from_commit(offset: int, text: str | None, base: int, number: int = 0) -> Pa
     first = base + offset
     if text and text.startswith(MARK):
         with suppress(*DECODE_ERRORS, ValueError, zlib.error):
-            data = zlib.decompress(b85decode(text.removeprefix(MARK)))
+            data = zlib.decompress(b64decode(text.removeprefix(MARK)))
             found = msgspec.msgpack.decode(data, type=_OffsetMetadata)
             pending = tuple(
-                msgspec.structs.replace(each, position=first + each.position)
-                for each in found.pending
+                UnackedEvent(first + each, *found.attempted.get(each, (0, False, 0)))
+                for each in accumulate(found.gaps)
             )
             position = first + found.position
             return PartitionProgress(number, position, pending, found.crashes, found.is_released)
@@ -90,6 +100,12 @@ class PushedConsumerCore(ConsumerCore):
                 )
         partition.has_progress |= until > partition.position
         self._advance(partition, until)
+
+    def touch(self, stored: StoredEvent | None = None) -> None:
+        """Include an event's partition, or else any partition, in the next commit."""
+        number = stored.key % self._partition_count if stored else next(iter(self._partitions), 0)
+        if number in self._partitions:
+            self._partitions[number].has_progress = True
 
     def backlog(self, number: int) -> int:
         """Return how many of a partition's events are in memory."""
