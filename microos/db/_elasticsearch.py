@@ -32,7 +32,9 @@ class ElasticsearchBackend(SearchEngineBackend):
         if logger.level == logging.NOTSET:
             logger.setLevel(logging.ERROR)
         scheme = "https" if address.is_encrypted else "http"
-        hosts = [{"scheme": scheme, "host": host, "port": port} for host, port in address.servers]
+        hosts: Any = [
+            {"scheme": scheme, "host": host, "port": port} for host, port in address.servers
+        ]
         options: dict[str, Any] = {"max_retries": 0}
         if address.is_encrypted:
             # By default, the client trusts only certifi's authorities and ignores SSL_CERT_FILE.

@@ -207,7 +207,7 @@ class SearchEngineBackend:
                 actions.append([{"create": target}, document])
             else:
                 guard = self._version_guard(write.table, row.id, write.version)
-                actions.append(guard and [{"index": target | guard}, document])
+                actions.append([{"index": target | guard}, document] if guard else None)
         outcomes = iter(self._bulk([action for action in actions if action]))
         return [next(outcomes) if action else False for action in actions]
 

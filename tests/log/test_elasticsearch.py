@@ -85,7 +85,7 @@ def test_every_kind_of_line_is_indexed(
             return [hit["_source"] for hit in found["hits"]["hits"]]
 
         client.indices.create(index=index, mappings=mappings)
-        body = b"".join(b'{"create":{}}\n%s\n' % line for line in lines)
+        body: Any = b"".join(b'{"create":{}}\n%s\n' % line for line in lines)
         results = client.bulk(index=index, body=body, refresh=True)["items"]
 
         assert [each["create"]["error"] for each in results if "error" in each["create"]] == []

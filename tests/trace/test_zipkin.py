@@ -91,7 +91,7 @@ def test_a_trace_crosses_three_services(zipkin: Zipkin, as_clients: bool) -> Non
         with microos.span("checkout", error=None) as root:
             node.call(place)
             with pytest.raises(UnavailableError):
-                node.call(microos.remote("stock.reserve", returns=int), timeout=0.05)
+                node.call(microos.remote("stock.reserve", returns=int))
         trace_id = root._trace.id.hex()
         eventually(lambda: len(spans_of(zipkin, trace_id)) >= 10, "Zipkin has the trace")
 
