@@ -35,7 +35,7 @@ SECTIONS = {
         "Storage": "retention",
     },
     "forget": {"Write": "service node"},
-    "kv": {"Read": "list get scan watch", "Write": "put incr delete"},
+    "kv": {"Read": "list get scan watch", "Write": "put incr delete move"},
     "log": {"Write": "level"},
     "policy": {"Read": "list explain denials", "Write": "allow deny remove mode"},
     "ring": {"Read": "show", "Write": "force-remove"},

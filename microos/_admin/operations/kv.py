@@ -277,7 +277,7 @@ async def move(
     overwrite: bool = False,
     timeout: float,
 ) -> AsyncIterator[KeysMoved]:
-    """Move a bucket's keys between the cluster and Redis or memcached.
+    """Move a bucket's keys between the cluster and an external engine.
 
     DESTINATION is `engine` or `cluster`. In both directions, the node's kv.backend or kv.backends
     setting must name the bucket's engine. Keys keep their TTLs but get new versions. Stop the
