@@ -22,7 +22,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -63,7 +63,7 @@ class Order(BaseModel):
 
 
 Publish = Callable[[int], Awaitable[object]]
-Handler = Callable[[Order], Awaitable[None]]
+Handler = Callable[[Order], Coroutine[Any, Any, None]]
 
 
 def order(number: int) -> Order:

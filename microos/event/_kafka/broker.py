@@ -41,8 +41,10 @@ class KafkaBroker:
         try:
             await trio.sleep_forever()
         finally:
-            for each in (*self._subscriptions, self._producer, self._cluster):
-                each.close()
+            for subscription in list(self._subscriptions):
+                subscription.close()
+            self._producer.close()
+            self._cluster.close()
 
     def check_topic(self, topic: str) -> None:
         if topic.startswith("_") or not LEGAL_TOPIC.fullmatch(self._cluster.url.prefix + topic):

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import trio
 from confluent_kafka import (
+    OFFSET_INVALID,
     Consumer,
     ConsumerGroupTopicPartitions,
     KafkaError,
@@ -19,7 +20,7 @@ from confluent_kafka import (
     Producer,
     TopicPartition,
 )
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import NewTopic
 
 from microos._base import limits
@@ -98,8 +99,9 @@ class KafkaCluster:
             if error.code() != KafkaError._ALL_BROKERS_DOWN:  # It doesn't say why.
                 self._last_error = error
 
+        options: dict[str, Any] = {**self.url.options, "error_cb": on_error}
         try:
-            return AdminClient({**self.url.options, "error_cb": on_error})
+            return AdminClient(options)
         except KafkaException as error:
             problem = self.describe(error.args[0])
             raise SettingsError([f"event.backend: {problem}; correct the URL"]) from None
@@ -184,10 +186,13 @@ class KafkaCluster:
                 found += ((topic, number) for number in metadata.partitions)
         return sorted(found)
 
-    def at(self, partition: Partition, offset: int = -1001, metadata: str = "") -> TopicPartition:
+    def at(
+        self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""
+    ) -> TopicPartition:
         """Return the client library's name for a partition, or for an offset in it."""
         topic, number = partition
-        return TopicPartition(self.url.prefix + topic, number, offset, *[metadata] * bool(metadata))
+        optional: list[Any] = [metadata] if metadata else []
+        return TopicPartition(self.url.prefix + topic, number, offset, *optional)
 
     def partition_of(self, found: TopicPartition) -> Partition:
         return found.topic.removeprefix(self.url.prefix), found.partition

@@ -432,7 +432,7 @@ class _Poller:
 
     def _receive(self, consumer: Consumer, timeout: float) -> _Batch:
         batch = _Batch()
-        messages = [first] if (first := consumer.poll(timeout)) is not None else []
+        messages: list[Any] = [first] if (first := consumer.poll(timeout)) is not None else []
         if messages:
             rebalances = self._rebalances
             messages += consumer.consume(limits.EVENTS_PENDING, 0)

@@ -117,5 +117,5 @@ class PushedConsumerCore(ConsumerCore):
         """The size in bytes of all events in memory."""
         return self._bytes
 
-    def _evict_successors(self, *_: object) -> None:  # type: ignore[override]
+    def _evict_successors(self, *_: object) -> None:
         pass
