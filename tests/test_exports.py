@@ -67,6 +67,7 @@ NODE_MODULES = (
 
 
 OPTIONAL = (
+    "microos.event._kafka",
     "microos._values.pydantic_support",
     *(
         "microos._cli.",

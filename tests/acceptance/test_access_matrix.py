@@ -67,6 +67,7 @@ from microos.event._group_machine import (
     EventOperator,
     GroupMachine,
     JoinGroup,
+    ReportFailures,
 )
 from microos.event._machine import EventMachine, PublishEvents
 from microos.event._record import EventRecord
@@ -542,6 +543,7 @@ WORKER_REQUESTS: list[Probe] = [
         GroupMachine,
         AuditTaskAction(TASK_TOPIC, "cancel task", "t", EventOperator(0.0, "root", node.name)),
     ),
+    lambda node: submit(node, GroupMachine, ReportFailures("readers", (), (1,))),
 ]
 """Attempts to pose as a worker, the scheduler or another operator, which no rule can allow."""
 
