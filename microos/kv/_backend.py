@@ -13,10 +13,6 @@ import msgspec
 
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
-KEY_PREFIX = "microos:kv:"
-"""Separates buckets from the server's other keys, unless the URL has a `prefix` option."""
-
-
 COUNTER_MAX = 1 << 52
 """Engines only add integers up to this size, because Lua's numbers are floating-point."""
 

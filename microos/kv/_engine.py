@@ -24,7 +24,7 @@ from math import inf
 from queue import Empty, SimpleQueue
 from random import Random
 from typing import Annotated, Any
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 import trio
@@ -52,6 +52,7 @@ from microos.kv._backend import (
 )
 from microos.kv._coordinator import stopped_error
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE
+from microos.settings import Settings
 
 _logger = logging.getLogger("microos.kv")
 
@@ -141,7 +142,7 @@ class BucketEngine:
     def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
         self._kernel = kernel
         self._setting = setting
-        self.backend = open_bucket_backend(setting, url, kernel.settings.kv.timeout)
+        self.backend = open_bucket_backend(setting, url, kernel.settings)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
         self._listing: tuple[list[bytes], float] = ([], -inf)
@@ -327,7 +328,9 @@ def _prefix_of(bucket: str) -> bytes:
     return bucket.encode().replace(b"%", b"%25").replace(b":", b"%3A") + b":"
 
 
-def open_bucket_backend(setting: str, url: str, timeout: float) -> BucketBackend:
+def open_bucket_backend(setting: str, url: str, settings: Settings) -> BucketBackend:
+    # Staging and production must not share their buckets just because they share a server.
+    prefix = f"microos:{quote(settings.cluster, safe='')}:kv:"
     extra = "memcached" if url.startswith("memcached:") else "redis"
     kind: Any
     try:
@@ -338,7 +341,7 @@ def open_bucket_backend(setting: str, url: str, timeout: float) -> BucketBackend
     except ImportError as error:
         raise SettingsError([missing_extra(f"{setting}: this backend", extra)]) from error
     try:
-        backend: BucketBackend = kind(url, timeout)
+        backend: BucketBackend = kind(url, settings.kv.timeout, prefix)
     except ValueError:  # The exception's message may contain part of the password.
         raise SettingsError([f"{setting}: invalid URL; expected {kind.syntax}"]) from None
     return backend

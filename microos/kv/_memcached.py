@@ -35,7 +35,6 @@ from microos.errors import (
 )
 from microos.kv._backend import (
     COUNTER_MAX,
-    KEY_PREFIX,
     BackendOperation,
     BackendResult,
     BucketBackend,
@@ -84,13 +83,13 @@ class MemcachedBackend(BucketBackend):
 
     syntax = "memcached://HOST:PORT, without credentials and with no option other than prefix"
 
-    def __init__(self, url: str, timeout: float) -> None:
+    def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         if "@" in url or parts.path.strip("/") or query.keys() - {"prefix"}:
             raise ValueError
         self._address = (parts.hostname or "localhost", parts.port or 11211)
-        self._prefix = query.get("prefix", [KEY_PREFIX])[0].encode()
+        self._prefix = query.get("prefix", [default_prefix])[0].encode()
         self._timeout = timeout
         self._idle: deque[Any] = deque()
         self._item_max = limits.MIB

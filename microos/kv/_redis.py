@@ -35,7 +35,6 @@ from redis.exceptions import (
 from microos.errors import LimitError, MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.kv._backend import (
     COUNTER_MAX,
-    KEY_PREFIX,
     BackendOperation,
     BackendResult,
     BucketBackend,
@@ -109,7 +108,7 @@ class RedisBackend(BucketBackend):
         "other than prefix, durable=true, seed and ssl_*"
     )
 
-    def __init__(self, url: str, timeout: float) -> None:
+    def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         if not all(map(_OPTIONS.fullmatch, query)):
@@ -119,7 +118,7 @@ class RedisBackend(BucketBackend):
         if durable not in ("true", "false") or not re.fullmatch(r"/?\d*", parts.path):
             raise ValueError
         self._is_declared_durable = durable == "true"
-        self._prefix: bytes = options.pop("prefix", KEY_PREFIX).encode()
+        self._prefix: bytes = options.pop("prefix", default_prefix).encode()
         self._seeds = [(options.pop("host", "localhost"), options.pop("port", 6379))]
         self._seeds += map(_parse_address, query.get("seed", ()))
         options.pop("seed", None)

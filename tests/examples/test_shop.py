@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
+from uuid import uuid4
 
 import pytest
 import requests
@@ -17,6 +19,7 @@ import requests
 from microos.errors import RemoteError
 from tests.examples.project import copy_shop
 from tests.proc.processes import TIMEOUT, Processes, eventually, free_port
+from tests.servers.caches import connect
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -30,7 +33,7 @@ class Project:
         port = free_port()
         copy_shop(path, port)
         self.path, self.url = path, f"http://127.0.0.1:{port}"
-        self._environment = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
 
     @property
     def log(self) -> str:
@@ -44,7 +47,7 @@ class Project:
             subprocess.Popen(
                 command,
                 cwd=self.path,
-                env=self._environment | variables,
+                env=self.environment | variables,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -73,12 +76,57 @@ def shop(tmp_path: Path) -> Project:
     return Project(tmp_path / "shop")
 
 
+@pytest.fixture
+def shop_on_engines(
+    shop: Project, redis_url: str, kafka: str, postgresql: str
+) -> Iterator[Project]:
+    """The shop on Redis, Kafka and PostgreSQL. Afterward, each of them must hold its data."""
+    import psycopg
+    from confluent_kafka.admin import AdminClient
+
+    name, kafka_url = f"shop_{uuid4().hex}", urlsplit(kafka)
+    with psycopg.connect(postgresql, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    database = f"{postgresql.rpartition('/')[0]}/{name}"
+    shop.environment |= {
+        "MICROOS_KV__BACKEND": redis_url,
+        "MICROOS_EVENT__BACKEND": kafka,
+        "SHOP_DATABASE": database,
+    }
+    with connect(redis_url) as redis:
+        shelves = set(redis.keys("*shelves*book"))
+        yield shop
+        assert set(redis.keys("*shelves*book")) - shelves
+    broker = AdminClient({"bootstrap.servers": kafka_url.netloc})
+    topic = parse_qs(kafka_url.query)["prefix"][0] + "order.placed"
+    assert topic in broker.list_topics(timeout=TIMEOUT).topics
+    with psycopg.connect(database) as connection:
+        assert connection.execute("SELECT * FROM orders").fetchall()
+    assert not (shop.path / "shop.db").exists()
+
+
 def test_the_shops_own_tests_pass(shop: Project) -> None:
+    run_own_tests(shop)
+
+
+def test_the_shops_own_tests_pass_on_external_engines(shop_on_engines: Project) -> None:
+    run_own_tests(shop_on_engines)
+
+
+def test_microos_dev_runs_the_shop_and_keeps_its_data_across_ctrl_c(shop: Project) -> None:
+    order_and_restart(shop)
+
+
+def test_microos_dev_runs_the_shop_on_external_engines(shop_on_engines: Project) -> None:
+    order_and_restart(shop_on_engines)
+
+
+def run_own_tests(shop: Project) -> None:
     plugins = ("-p", "microos", "-p", "asyncio")
     shop.run(sys.executable, "-m", "pytest", *plugins, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
-def test_microos_dev_runs_the_shop_and_keeps_its_data_across_ctrl_c(shop: Project) -> None:
+def order_and_restart(shop: Project) -> None:
     user = {"email": "ann@example.com", "password": "correct horse battery"}
 
     def post(path: str, body: dict[str, Any], **headers: str) -> requests.Response:

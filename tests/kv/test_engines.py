@@ -344,7 +344,9 @@ async def test_dropped_connections_never_repeat_a_write(redis_cluster_url: str) 
 
 
 async def check_that_a_hung_shard_fails_fast(servers: list[Server]) -> None:
-    backend = open_bucket_backend("kv.backend", servers[0].url, 0.2)
+    backend = open_bucket_backend(
+        "kv.backend", servers[0].url, microos.Settings(kv={"timeout": 0.2})
+    )
     names = [b"absent:%d" % number for number in range(20)]
 
     def outcomes() -> set[str]:
@@ -381,7 +383,7 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
         ids = [each.execute_command("CLUSTER", "MYID") for each in (first, second, third)]
         async with opened({"backend": servers[0].url}) as node:
             load = Load(node.kv.bucket("hits", int))
-            keys = {f"microos:kv:hits:k{n}" for n in range(12)}
+            keys = {f"microos:default:kv:hits:k{n}" for n in range(12)}
             slots = {first.execute_command("CLUSTER", "KEYSLOT", key): key for key in sorted(keys)}
             slot = max(slots)
             async with load.running():

@@ -1,26 +1,43 @@
-"""Tests the shop on real nodes in this process. The `microos_` fixtures come with microos."""
+"""Tests the shop on real nodes in this process. The `microos_` fixtures come with microos.
+
+The tests use the external engines that your settings name, if any. Those keep their data from one
+test to the next, so each test has its own cluster label, customer and order IDs.
+"""
 
 import asyncio
+import os
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from httpx import ASGITransport, AsyncClient
 from shop.gateway import app
 from shop.models import Cart, Order
 
+from microos import Settings
 from microos.aio import Node
 from microos.testing import eventually
 from shop import mail, orders, stock
 
-ANN = {"email": "ann@example.com", "password": "correct horse battery"}
+
+@pytest.fixture
+def settings(monkeypatch: pytest.MonkeyPatch) -> Settings:
+    monkeypatch.setenv("SHOP_DATABASE", os.environ.get("SHOP_DATABASE", "sqlite://"))
+    own = Settings.load()
+    return Settings.local(cluster=f"test-{uuid4().hex[:12]}", kv=own.kv, event=own.event)
 
 
 @pytest.fixture
-async def node(microos_aio_nodes: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """A node with an in-memory database and five books."""
-    monkeypatch.setenv("SHOP_DATABASE", "sqlite://")
-    (node,) = await microos_aio_nodes(1, orders.service, stock.service, accounts={})
+def login() -> dict[str, str]:
+    return {"email": f"ann-{uuid4().hex}@example.com", "password": "correct horse battery"}
+
+
+@pytest.fixture
+async def node(microos_aio_nodes: Any, settings: Settings) -> Any:
+    """A node with five books in stock."""
+    services = orders.service, stock.service
+    (node,) = await microos_aio_nodes(1, *services, settings=settings, accounts={})
     await node.call(stock.fill, "book", 5, 1200)
     return node
 
@@ -31,16 +48,16 @@ def stranger(node: Node) -> AsyncClient:
 
 
 @pytest.fixture
-async def ann(stranger: AsyncClient) -> AsyncClient:
+async def ann(stranger: AsyncClient, login: dict[str, str]) -> AsyncClient:
     """A customer who has signed up and logged in."""
-    await stranger.post("/signup", json=ANN)
-    token = (await stranger.post("/login", json=ANN)).json()["access_token"]
+    await stranger.post("/signup", json=login)
+    token = (await stranger.post("/login", json=login)).json()["access_token"]
     headers = {"Authorization": f"Bearer {token}"}
     return AsyncClient(transport=ASGITransport(app), base_url="http://shop", headers=headers)
 
 
 async def test_a_retried_order_is_sold_once(node: Node, ann: AsyncClient) -> None:
-    cart = {"id": "o-1", "item": "book", "count": 2}
+    cart = {"id": uuid4().hex, "item": "book", "count": 2}
 
     first, second = await asyncio.gather(*(ann.post("/orders", json=cart) for _ in range(2)))
 
@@ -58,12 +75,16 @@ async def test_no_item_is_sold_twice(ann: AsyncClient) -> None:
     assert sorted(each.status_code for each in responses) == [201] * 5 + [409] * 3
 
 
-async def test_bad_credentials_are_rejected(ann: AsyncClient, stranger: AsyncClient) -> None:
+async def test_bad_credentials_are_rejected(
+    ann: AsyncClient, stranger: AsyncClient, login: dict[str, str]
+) -> None:
     weak = {"email": "bob@example.com", "password": "password"}
 
     assert (await stranger.post("/orders", json={"item": "book"})).status_code == 401
-    assert (await stranger.post("/login", json={**ANN, "password": "password"})).status_code == 401
-    assert (await stranger.post("/signup", json=ANN)).status_code == 409
+    assert (
+        await stranger.post("/login", json={**login, "password": "password"})
+    ).status_code == 401
+    assert (await stranger.post("/signup", json=login)).status_code == 409
     assert (await stranger.post("/signup", json=weak)).status_code == 422
 
 
@@ -87,12 +108,16 @@ async def test_the_nightly_job_returns_abandoned_items(node: Node) -> None:
     assert await node.call(stock.reservations, before=tomorrow) == []
 
 
-def test_an_order_is_confirmed_now_and_reviewed_later(microos_nodes: Any) -> None:
-    first, second = microos_nodes(2, mail.service)
-    order = Order(id="o-1", item="book", customer="ann", total_cents=5, placed=datetime.now(UTC))
+def test_an_order_is_confirmed_now_and_reviewed_later(
+    microos_nodes: Any, settings: Settings
+) -> None:
+    first, second = microos_nodes(2, mail.service, settings=settings)
+    order = Order(item="book", customer="ann", total_cents=5, placed=datetime.now(UTC))
 
     first.event.topic("order.placed", Order).publish(order)
 
-    review = eventually(second.tasks.get("review-o-1").status, "the review mail is enqueued")
+    review = eventually(
+        second.tasks.get(f"review-{order.id}").status, "the review mail is enqueued"
+    )
     assert review.state == "scheduled"
-    second.tasks.get("confirm-o-1", mail.send).result(timeout=30.0)
+    second.tasks.get(f"confirm-{order.id}", mail.send).result(timeout=30.0)
