@@ -54,6 +54,7 @@ EXEMPT = {
     "db/_fields.py": ("*", "converts times; it reads no clock"),
     "db/_cassandra.py": ("*", "real servers"),
     "db/_elasticsearch.py": ("*", "real servers"),
+    "db/_search_engine.py": ("*", "real servers"),
     "db/_sql.py": ("*", "real servers and files"),
     "db/_copy.py": ("*", "runs without a node"),
     "db/_engine.py": ("*", "real servers and files"),
