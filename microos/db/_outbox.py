@@ -106,6 +106,8 @@ async def relay(store: OutboxStore, events: Events, clock: Clock) -> None:
                         await store.remove([row])
         else:
             await store.remove(rows)
+            if len(rows) < limits.DB_PAGE_MAX:  # A page costs nearly the same however full it is.
+                await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
 
 
 # The outbox of a served database.

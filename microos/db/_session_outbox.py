@@ -54,7 +54,7 @@ class Outbox:
 
     def __init__(self, events: Events, table: Any, entropy: Callable[[int], bytes]) -> None:
         self._events = events
-        self._statement = table.insert()
+        self._statement = table.insert().inline()  # Don't fetch the new position.
         self._entropy = entropy
 
     @overload
@@ -122,21 +122,18 @@ class Outbox:
         id = self._entropy(16).hex()
         record = found._outbox_record(value, key, id, metadata or {}, content_type)
         row = {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
-        if iscoroutinefunction(session.commit):
-            return self._insert_async(session, row)
+        if not iscoroutinefunction(session.commit):
+            return self._insert(session, row)
+        if callable(session):  # An `async_scoped_session` doesn't forward `run_sync`.
+            session = session()
+        inserted: Awaitable[str] = session.run_sync(self._insert, row)
+        return inserted
+
+    def _insert(self, session: Any, row: dict[str, Any]) -> str:
+        connection = session
         if hasattr(session, "flush"):
             session.flush()
-            session = session.connection(bind_arguments={"clause": self._statement})
-        return self._insert(session, row)
-
-    async def _insert_async(self, session: Any, row: dict[str, Any]) -> str:
-        if hasattr(session, "flush"):
-            await session.flush()
-            session = await session.connection(bind_arguments={"clause": self._statement})
-        id: str = await session.run_sync(self._insert, row)
-        return id
-
-    def _insert(self, connection: Any, row: dict[str, Any]) -> str:
+            connection = session.connection(bind_arguments={"clause": self._statement})
         if connection._is_autocommit_isolation():
             raise ValueError(
                 "the outbox needs a transaction, but the connection's isolation level is "

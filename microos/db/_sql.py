@@ -13,9 +13,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
 from functools import lru_cache
+from itertools import chain
 from types import NoneType
 from typing import Any
 
+import msgspec
 from msgspec.structs import astuple
 
 from microos._base import limits
@@ -92,6 +94,9 @@ OPERATORS = {
 }
 
 
+_Fields = tuple[tuple[str, type], ...]
+"""The name and the type of each field that has a value."""
+
 _Conditions = tuple[tuple[str, str, type], ...]
 """The field, the operator and the type of the value of each condition."""
 
@@ -109,6 +114,7 @@ class SQLBackend(SQLConnections):
         super().__init__(url, threads)
         self.blocks = not self.is_in_memory
         self._quote = self.engine.dialect.identifier_preparer.quote_identifier
+        self._marker = "?" if self.kind == "sqlite" else "%s"
         # Insert a batch with one statement, because a driver's `executemany` gives up the GIL for
         # each row.
         self.engine.dialect.use_insertmanyvalues_wo_returning = True
@@ -228,40 +234,79 @@ class SQLBackend(SQLConnections):
     def read_many(self, table: str, ids: Sequence[str]) -> list[StoredRow]:
         # Most writes begin with a read too. Using the driver's cursor saves CPU time, and is the
         # only way to ask psycopg for a prepared statement.
-        markers = ", ".join(["?" if self.kind == "sqlite" else "%s"] * len(ids))
-        query = (
-            f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE _id IN ({markers})"
-        )
+        matches, values = self._id_in(ids)
+        query = f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE {matches}"
         options = {"prepare": len(ids) == 1} if self.kind == "postgresql" else {}
         with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
-            cursor.execute(query, ids, **options)
+            cursor.execute(query, values, **options)
             return [StoredRow(*row) for row in cursor.fetchall()]
+
+    def _id_in(self, ids: Sequence[str]) -> tuple[str, Sequence[Any]]:
+        """Return a condition that matches these IDs, and its parameters."""
+        if self.kind == "postgresql" and len(ids) > 1:
+            # psycopg parses a statement in Python, and only caches those with few parameters.
+            return "_id = ANY(%s)", [list(ids)]
+        return f"_id IN ({', '.join([self._marker] * len(ids))})", ids
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
         replaced: dict[str, list[tuple[str, int]]] = {}
-        inserted: dict[sa.Insert, list[dict[str, Any]]] = {}
+        inserted: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
         # A consistent order avoids deadlocks between batches.
         for write in sorted(writes, key=lambda each: (each.table, each.row.id)):
             # Delete and reinsert the row, which also clears any columns added by other nodes.
             if write.version:
                 replaced.setdefault(write.table, []).append((write.row.id, write.version))
-            fields: Any = tuple((name, type(value)) for name, value in write.fields.items())
+            fields = tuple((name, type(value)) for name, value in write.fields.items())
             values = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True), **write.fields)
-            inserted.setdefault(_insert_statement(write.table, fields), []).append(values)
+            inserted.setdefault((write.table, fields), []).append(values)
         try:
             with self.transaction() as connection:
                 for table, versions in replaced.items():
-                    if not _delete(connection, table, versions):
+                    if not self._delete(connection, table, versions):
                         raise _VersionMismatchError
-                for statement, rows in inserted.items():
-                    connection.execute(statement, rows)
+                for (table, fields), rows in inserted.items():
+                    self._insert(connection, table, fields, rows)
         except (_VersionMismatchError, self.driver.IntegrityError):
             return False
         return True
 
+    def _insert(
+        self, connection: sa.Connection, table: str, fields: _Fields, rows: list[dict[str, Any]]
+    ) -> None:
+        if self.kind != "postgresql" or len(rows) == 1:
+            connection.execute(_insert_statement(table, fields), rows)
+            return
+        # One JSON parameter costs a fraction of the CPU time of a parameter per value.
+        for name in (name for name, of in fields if of is float):
+            for row in rows:
+                row[name] = repr(row[name])  # JSON has no infinity.
+        name, columns = self._quote(table), ", ".join(map(self._quote, rows[0]))
+        connection.exec_driver_sql(
+            f"INSERT INTO {name} ({columns}) "
+            f"SELECT {columns} FROM json_populate_recordset(NULL::{name}, %s)",
+            (msgspec.json.encode(rows).decode(),),
+        )
+
+    def _delete(
+        self, connection: sa.Connection, table: str, versions: Sequence[tuple[str, int]]
+    ) -> bool:
+        """Delete the rows whose versions match, and return whether all of them did."""
+        name, ids = self._quote(table), [id for id, _ in versions]
+        matches, values = self._id_in(ids)
+        # MySQL prefers to scan a small table, and would then wait for unrelated rows.
+        hint = f"USING {name} FORCE INDEX (PRIMARY)" if self.kind == "mysql" else ""
+        if self.kind == "postgresql" and len(ids) > 1:
+            expected = "(%s::bigint[])[array_position(%s, _id)]"
+            values = [*values, [version for _, version in versions], ids]
+        else:
+            expected = f"CASE _id {f'WHEN {self._marker} THEN {self._marker} ' * len(ids)}END"
+            values = [*values, *chain.from_iterable(versions)]
+        statement = f"DELETE FROM {name} {hint} WHERE {matches} AND _version = {expected}"
+        return connection.exec_driver_sql(statement, tuple(values)).rowcount == len(ids)
+
     def delete(self, table: str, id: str, version: int) -> bool:
         with self.transaction() as connection:
-            return _delete(connection, table, [(id, version)])
+            return self._delete(connection, table, [(id, version)])
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
         rows = _table(table)
@@ -305,7 +350,7 @@ def _parameter(name: str, of: type) -> sa.BindParameter[Any]:
 
 
 @lru_cache(1024)
-def _table(name: str, fields: tuple[tuple[str, type], ...] = ()) -> sa.TableClause:
+def _table(name: str, fields: _Fields = ()) -> sa.TableClause:
     columns = (_column(*each) for each in (*ROW_COLUMNS.items(), *fields))
     return sa.table(sa.quoted_name(name, True), *columns)
 
@@ -314,32 +359,8 @@ def _table(name: str, fields: tuple[tuple[str, type], ...] = ()) -> sa.TableClau
 
 
 @lru_cache(1024)
-def _insert_statement(table: str, fields: tuple[tuple[str, type], ...]) -> sa.Insert:
+def _insert_statement(table: str, fields: _Fields) -> sa.Insert:
     return _table(table, fields).insert()
-
-
-@lru_cache(1024)
-def _delete_statements(table: str) -> tuple[sa.Delete, sa.Delete]:
-    """Return the statements that delete one row and several rows, if their versions match."""
-    rows = _table(table)
-    id, version, delete = rows.c._id, rows.c._version, rows.delete()
-    return (
-        delete.where(id == sa.bindparam("id"), version == sa.bindparam("version")),
-        # Only the first condition can use the index.
-        delete.where(
-            id.in_(sa.bindparam("ids")), sa.tuple_(id, version).in_(sa.bindparam("pairs"))
-        ),
-    )
-
-
-def _delete(connection: sa.Connection, table: str, versions: Sequence[tuple[str, int]]) -> bool:
-    one, several = _delete_statements(table)
-    # MySQL may scan the table for a list of IDs, and would then wait for unrelated rows.
-    if len(versions) == 1 or connection.dialect.name == "mysql":
-        result = connection.execute(one, [{"id": id, "version": each} for id, each in versions])
-    else:
-        result = connection.execute(several, {"ids": [id for id, _ in versions], "pairs": versions})
-    return result.rowcount == len(versions)
 
 
 def _split(query: RowQuery) -> tuple[_Conditions, dict[str, Any]]:
