@@ -125,7 +125,7 @@ class EngineMonitor:
 
     async def _probe(self, engine: _Engine) -> MicroosError | None:
         try:
-            await trio.to_thread.run_sync(  # det: the simulator has no external engines
+            await trio.to_thread.run_sync(
                 engine.probe, abandon_on_cancel=True, limiter=self._limiter
             )
         except MicroosError as error:
