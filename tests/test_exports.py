@@ -75,7 +75,12 @@ OPTIONAL = (
         "microos.metrics._otlp",
         "microos.testing._pytest_plugin",
     ),
-    *("microos.trace._otel", "microos.db._engine", "microos.db._sql", "microos.db._outbox_table"),
+    *(
+        "microos.trace._otel",
+        "microos.db._sql_connections",
+        "microos.db._sql",
+        "microos.db._outbox_table",
+    ),
     *("microos.db._cassandra", "microos.db._opensearch"),
     *("microos.kv._memcached", "microos.kv._redis"),
     *("microos.db._elasticsearch", "microos.db._search_engine"),

@@ -130,7 +130,7 @@ class EngineMonitor:
             )
         except MicroosError as error:
             return error
-        except Exception as error:  # A surprise from a client library must not stop the node.
+        except Exception as error:  # A bug in a client library must not stop the node.
             return UnavailableError(f"{type(error).__name__}: {error}")
         return None
 

@@ -17,8 +17,8 @@ from microos._base.hashing import xxh3
 from microos._cluster.engines import STARTUP_PATIENCE, STARTUP_RETRY_DELAY
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import activity_context
-from microos.db._engine import SQLConnections, sa
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
+from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._events import Events

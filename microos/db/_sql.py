@@ -23,7 +23,7 @@ from msgspec.structs import astuple
 from microos._base import limits
 from microos._base.hashing import xxh3
 from microos.db._backend import NEVER, FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow
-from microos.db._engine import SQLConnections, sa
+from microos.db._sql_connections import SQLConnections, sa
 from microos.errors import RejectedError
 
 PURGE_BATCH_SIZE = 900

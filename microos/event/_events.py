@@ -97,7 +97,6 @@ class Events(Handle):
         self._store, self._broker = _open_backends(kernel, self._log)
         self._writer = EventWriter(kernel, self._store, self._broker, messages, origin)
         self._append, self._record = self._writer.append, self._writer.record
-        self._require_write = self._writer.require_write
         self._reads = StoreReads(kernel, self._store, self._broker)
         self._consumer_groups = ConsumerGroups(kernel, self._store, name, self._publish_dead_letter)
         if isinstance(self._store, EventLog):

@@ -7,13 +7,8 @@ from collections.abc import Sequence
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos.event._group_machine import ConsumerGroup, GroupMachine
 from microos.event._reader import PageIterator, StoreReads
-from microos.event._record import (
-    StoredEvent,
-    decode_record,
-)
-from microos.event._store import (
-    EventBroker,
-)
+from microos.event._record import StoredEvent, decode_record
+from microos.event._store import EventBroker
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""

@@ -94,7 +94,7 @@ class EventStore(Protocol):
 
 
 class BrokerSubscription(Protocol):
-    """A reader's place in each partition of some topics."""
+    """A reader's offset in each partition of some topics."""
 
     async def read(self) -> Sequence[StoredEvent]:
         """Wait for the next events, for as long as it takes. Cancelling this loses none."""

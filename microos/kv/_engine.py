@@ -245,7 +245,7 @@ class BucketEngine:
     def _execute(self, operations: list[BackendOperation], ends: list[tuple[_Job, int]]) -> None:
         try:
             results = self.backend.execute(operations)
-        except Exception as error:  # A surprise from the library must not kill the worker.
+        except Exception as error:  # A bug in the client library must not kill the worker.
             results = [self._internal_error(error, isinstance(each, bytes)) for each in operations]
         finished: dict[Any, list[tuple[_Job, object]]] = {}
         start = 0

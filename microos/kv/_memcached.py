@@ -273,10 +273,9 @@ def _attempt(
 
 def _is_blind(operation: BackendOperation) -> bool:
     """Return whether an operation doesn't depend on the key's current value."""
-    return not isinstance(operation, bytes) and (operation.condition, operation.amount) == (
-        None,
-        None,
-    )
+    if isinstance(operation, bytes):
+        return False
+    return operation.condition is None and operation.amount is None
 
 
 def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | None, BackendResult]:

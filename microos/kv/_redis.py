@@ -83,7 +83,7 @@ _SCRIPTS = {
 _READ, _WRITE_IF, _INCREMENT = _SCRIPTS
 
 ATTEMPTS_MAX = 6
-"""How often a command is sent while servers redirect it or lack its script."""
+"""The most times that a command is sent, if servers redirect it or lack its script."""
 
 SCAN_COUNT = 1000
 

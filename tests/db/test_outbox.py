@@ -28,7 +28,7 @@ import microos.aio
 from microos._base import limits
 from microos._cluster import engines
 from microos.db import _outbox_table, _service, copy_database, outbox_table
-from microos.db._engine import SQLConnections
+from microos.db._sql_connections import SQLConnections
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import (
     ConflictError,

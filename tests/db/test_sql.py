@@ -23,9 +23,9 @@ from microos._security.keyring import format_key
 from microos.db import _service as service
 from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
 from microos.db._database import Database
-from microos.db._engine import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.db._messages import SearchRequest, TableDefinition
 from microos.db._sql import SQLBackend
+from microos.db._sql_connections import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.acceptance.test_databases import known
@@ -340,7 +340,7 @@ def test_a_missing_driver_is_reported(
     kind: str, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if driver == "sqlalchemy":
-        for name in ("microos.db._sql", "microos.db._engine"):
+        for name in ("microos.db._sql", "microos.db._sql_connections"):
             monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, driver, None)
     with pytest.raises(

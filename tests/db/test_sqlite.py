@@ -149,7 +149,7 @@ def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
 def test_writes_from_one_node_never_wait_for_the_file_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.db._engine.BUSY_TIMEOUT", 0.0)
+    monkeypatch.setattr("microos.db._sql_connections.BUSY_TIMEOUT", 0.0)
     backend = SQLBackend(f"sqlite:///{tmp_path}/shop.db", 8)
     backend.prepare("orders", {})
 

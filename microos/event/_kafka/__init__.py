@@ -1,10 +1,11 @@
 """Durable events on Apache Kafka, through librdkafka.
 
-| module | job |
+| module | purpose |
 |---|---|
 | `records` | converts between our events and Kafka records with CloudEvents headers |
 | `cluster` | topics, offsets and errors |
 | `producer`, `reader`, `consumer` | publishing, searches and subscriptions, consumer groups |
+| `progress` | the consumer core for partitions, and its encoding as committed offsets |
 | `broker` | the `EventBroker` that `Events` uses |
 
 Only application topics move to Kafka. Tasks, platform events and the dead letters that operators

@@ -25,6 +25,7 @@ from confluent_kafka.cimpl import NewTopic
 
 from microos._base import limits
 from microos._base.kafka_url import parse_url
+from microos._base.urls import REDACTED
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -136,7 +137,7 @@ class KafkaCluster:
         text = error.str()
         for name, value in self.url.options.items():
             if value and any(word in name for word in ("password", "secret", "pem", "config")):
-                text = text.replace(value, "REDACTED")
+                text = text.replace(value, REDACTED)
         return text.rstrip(".")
 
     def probe(self, timeout: float = TIMEOUT / 2) -> None:
@@ -186,7 +187,7 @@ class KafkaCluster:
                 found += ((topic, number) for number in metadata.partitions)
         return sorted(found)
 
-    def at(
+    def topic_partition(
         self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""
     ) -> TopicPartition:
         """Return the client library's name for a partition, or for an offset in it."""
@@ -207,7 +208,7 @@ class KafkaCluster:
         spec: Any = OffsetSpec.latest() if since is None else OffsetSpec.earliest()  # type: ignore[no-untyped-call]
         if since:
             spec = OffsetSpec.for_timestamp(int(min(since * 1000, 1 << 62)))
-        requests = {self.at(partition): spec for partition in partitions}
+        requests = {self.topic_partition(partition): spec for partition in partitions}
         if not requests:
             return {}
         # Read the ends first, so that a record that arrives in between isn't skipped.
@@ -261,7 +262,9 @@ class KafkaCluster:
         """Open a consumer that reads from the given offsets without joining a group."""
         consumer = Consumer(self.consumer_options("microos.reader") | {"fetch.wait.max.ms": 50})
         try:
-            consumer.assign([self.at(each, offset) for each, offset in offsets.items()])
+            consumer.assign(
+                [self.topic_partition(each, offset) for each, offset in offsets.items()]
+            )
             yield consumer
         finally:
             consumer.close()

@@ -2,7 +2,7 @@
 
     polling thread                       node's thread
       poll ── records ─────────────────▶ core ─▶ handler
-      commit, pause, resume ◀─ orders ── core
+      commit, pause, resume ◀─ actions ─ core
 
 Handlers never run in the polling thread, so they can't make it miss `max.poll.interval.ms`. Only a
 rebalance waits for them: the revocation callback returns once the running handlers have exited and
@@ -87,7 +87,7 @@ _Batch = dict[Partition, tuple[list[StoredEvent], int]]
 """For each partition, its new events and the position up to which it has been read."""
 
 
-class _Orders(msgspec.Struct):
+class _PollerActions(msgspec.Struct):
     """What the polling thread must do next."""
 
     commits: list[TopicPartition] = []
@@ -113,8 +113,8 @@ class KafkaConsumer(GroupConsumer):
         self._errors: dict[int, FailedAttempt] = {}
         """The errors that await the next commit, by position."""
         self._unreported: dict[int, BrokerFailure | None] = {}
-        """The news for the group state machine, by position. None means that it was handled."""
-        self._has_news = trio.Event()
+        """Updates for the group state machine, by position. None means the event was handled."""
+        self._has_updates = trio.Event()
 
     def stall(self) -> None:
         """Do nothing, because Kafka's events don't depend on this node's disk."""
@@ -217,18 +217,18 @@ class KafkaConsumer(GroupConsumer):
                     attempts = pending[position].attempts - pending[position].is_running
                     self._unreported[position] = BrokerFailure(error, max(1, attempts))
             if self._unreported:
-                self._has_news.set()
+                self._has_updates.set()
 
     async def _report(self) -> None:
         while True:
-            await self._has_news.wait()
-            self._has_news = trio.Event()
+            await self._has_updates.wait()
+            self._has_updates = trio.Event()
             while self._unreported:
-                news = dict([*self._unreported.items()][: limits.EVENT_BATCH_SIZE // 4])
-                failing = tuple(filter(None, news.values()))
-                handled = tuple(position for position, each in news.items() if each is None)
+                updates = dict([*self._unreported.items()][: limits.EVENT_BATCH_SIZE // 4])
+                failing = tuple(filter(None, updates.values()))
+                handled = tuple(position for position, each in updates.items() if each is None)
                 if await self._execute(ReportFailures(self.declared.group, failing, handled)):
-                    for position, each in news.items():
+                    for position, each in updates.items():
                         if self._unreported[position] is each:
                             del self._unreported[position]
             await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL)
@@ -282,7 +282,7 @@ class _Membership:
         self._full_since = inf
         self._commit_at = 0.0
         self._confirmed_at = self._clock.now()
-        """When the last commit was ordered. It has succeeded by the next call to `exchange`."""
+        """When the last commit was requested. It has succeeded by the next call to `exchange`."""
 
     async def assign(self, assigned: dict[Partition, tuple[PartitionProgress, int]]) -> None:
         """Take over partitions, given each one's progress and the position of its last event."""
@@ -292,8 +292,8 @@ class _Membership:
         for number, (progress, end) in enumerate(assigned.values()):
             self._core.assign(msgspec.structs.replace(progress, partition=number), end)
 
-    async def exchange(self, batch: _Batch, is_revoked: bool) -> _Orders:
-        """Accept new events and return the next orders, once the last ones are carried out."""
+    async def exchange(self, batch: _Batch, is_revoked: bool) -> _PollerActions:
+        """Accept new events and return the next actions, once the previous ones are done."""
         core, consumer, now = self._core, self._consumer, self._clock.now()
         core.committed()
         session = self._session
@@ -308,14 +308,14 @@ class _Membership:
             for number in core.partitions:
                 core.revoke(number)
         self._dispatch()
-        orders = _Orders([], self.topics, must_leave=must_leave)
+        actions = _PollerActions([], self.topics, must_leave=must_leave)
         if is_revoked or must_leave or self._is_full():
             with self._clock.timeout_at(now + COMMIT_INTERVAL):
                 while core.partitions and not core.is_urgent:
                     await consumer._progressed.park()
                     if not (is_revoked or must_leave or self._is_full()):
                         break
-            orders.may_poll = not self._is_full()
+            actions.may_poll = not self._is_full()
         if now >= self._confirmed_at + session.ttl / RENEWALS:
             core.touch()
             self._commit_at = now
@@ -325,14 +325,16 @@ class _Membership:
             for progress in core.prepare_commit(consumer._queued.copy()):
                 partition = self._partitions[progress.partition]
                 base = base_position(*partition)
-                orders.commits.append(consumer.cluster.at(partition, *to_commit(progress, base)))
+                actions.commits.append(
+                    consumer.cluster.topic_partition(partition, *to_commit(progress, base))
+                )
                 consumer.note_progress(progress, base)
         if session.lost:  # Cancelled handlers leave the core in an undefined state.
             raise _MembershipLostError
-        if orders.commits:
+        if actions.commits:
             self._confirmed_at = now
-        orders.paused, orders.has_partitions = self._paused.copy(), bool(core.partitions)
-        return orders
+        actions.paused, actions.has_partitions = self._paused.copy(), bool(core.partitions)
+        return actions
 
     async def end(self) -> float:
         """Cancel the handlers, and return the seconds to wait before leaving the group."""
@@ -412,20 +414,20 @@ class _Poller:
         topics: list[str] = []
         batch: _Batch = {}
         while True:
-            orders = self._exchange(consumer, batch, is_revoked=False)
-            if orders.must_leave and not orders.has_partitions:
+            actions = self._exchange(consumer, batch, is_revoked=False)
+            if actions.must_leave and not actions.has_partitions:
                 return
-            if orders.topics != topics and orders.topics and not orders.must_leave:
-                topics = orders.topics
+            if actions.topics != topics and actions.topics and not actions.must_leave:
+                topics = actions.topics
                 consumer.subscribe(
                     [self._cluster.url.prefix + topic for topic in topics],
                     on_assign=self._on_assign,
                     on_revoke=self._on_revoke,
                     on_lost=self._on_lost,
                 )
-            may_poll = orders.may_poll or orders.must_leave
+            may_poll = actions.may_poll or actions.must_leave
             batch = (
-                self._receive(consumer, 0 if orders.must_leave else COMMIT_INTERVAL)
+                self._receive(consumer, 0 if actions.must_leave else COMMIT_INTERVAL)
                 if may_poll
                 else {}
             )
@@ -449,7 +451,7 @@ class _Poller:
                 if error is None:
                     if (offset := message.offset()) < self._next.get(partition, 0):
                         # Kafka has lost events and reuses their offsets, which we would skip.
-                        self._commit(consumer, [self._cluster.at(partition, offset)])
+                        self._commit(consumer, [self._cluster.topic_partition(partition, offset)])
                         raise _MembershipLostError
                     self._next[partition] = offset + 1
                     events.append(self._cluster.event_of(message, self._hint))
@@ -463,11 +465,11 @@ class _Poller:
                 self._call(self._member.report, f"event.backend: {problem}")
         return batch
 
-    def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _Orders:
-        orders: _Orders = self._call(self._member.exchange, batch, is_revoked)
-        self._commit(consumer, orders.commits)
-        self._pause(consumer, orders.paused)
-        return orders
+    def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _PollerActions:
+        actions: _PollerActions = self._call(self._member.exchange, batch, is_revoked)
+        self._commit(consumer, actions.commits)
+        self._pause(consumer, actions.paused)
+        return actions
 
     def _commit(self, consumer: Consumer, offsets: list[TopicPartition]) -> None:
         """Commit offsets. A failure ends the membership, because Kafka may have moved on."""
@@ -477,8 +479,8 @@ class _Poller:
 
     def _pause(self, consumer: Consumer, paused: set[Partition]) -> None:
         if paused != self._paused:
-            consumer.pause([self._cluster.at(each) for each in paused - self._paused])
-            consumer.resume([self._cluster.at(each) for each in self._paused - paused])
+            consumer.pause([self._cluster.topic_partition(each) for each in paused - self._paused])
+            consumer.resume([self._cluster.topic_partition(each) for each in self._paused - paused])
             self._paused = paused
 
     # Rebalancing. librdkafka calls these methods while it is being polled.
@@ -510,7 +512,7 @@ class _Poller:
             crashes = min(2, progress.crashes + (not progress.releases))
             progress = msgspec.structs.replace(progress, crashes=crashes, releases=False)
             assigned[partition] = progress, base + end - 1
-            claims.append(cluster.at(partition, *to_commit(progress, base)))
+            claims.append(cluster.topic_partition(partition, *to_commit(progress, base)))
         # Mark the partitions as owned first, so that even an immediate crash is noticed.
         self._commit(consumer, claims)
         consumer.assign(

@@ -5,7 +5,7 @@
           └── node's thread ◀──── polling thread ◀─────┘ (one wakeup per batch)
 
 A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain
-unless the broker rejected it. During an outage, callers are therefore turned away beforehand.
+unless the broker rejected it. During an outage, `publish` therefore fails before queueing.
 """
 
 from __future__ import annotations

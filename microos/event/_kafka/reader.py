@@ -69,7 +69,7 @@ def scan(
                     if error is not None or message.offset() + 1 >= offsets.stop:
                         ranges.pop(partition, None)
             if finished := active - ranges.keys():
-                consumer.pause([cluster.at(each) for each in finished])
+                consumer.pause([cluster.topic_partition(each) for each in finished])
                 active -= finished
 
 
@@ -167,7 +167,9 @@ class KafkaSubscription:
                     with suppress(KafkaException):  # A subscription outlasts any outage.
                         new = set(cluster.partitions(self._filter.patterns)) - known
                         starts = cluster.offsets(new, self._filter.since)
-                        consumer.incremental_assign([cluster.at(*each) for each in starts.items()])
+                        consumer.incremental_assign(
+                            [cluster.topic_partition(*each) for each in starts.items()]
+                        )
                         known |= new
                     discover_at = monotonic() + (DISCOVERY_INTERVAL if known else POLL_TIMEOUT)
                 events = []
