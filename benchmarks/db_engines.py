@@ -15,6 +15,7 @@
 The peer is SQLAlchemy Core in autocommit mode: with asyncpg for PostgreSQL, and otherwise with the
 synchronous driver in a thread pool. For Elasticsearch it is `AsyncElasticsearch`, with a connection
 and a request for each operation in flight. Run `tests/servers/fetch` to download the servers.
+`db_overhead.py` covers latency, searches, and a database that another process serves.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@
 | `db.sqlite.search.1` | find 100 of 100,000 records by a field | a median of at most 50 ms |
 
 Both sides use the same SQLite file or PostgreSQL server, and both decode what they read. Run
-`tests/servers/fetch` to download PostgreSQL.
+`tests/servers/fetch` to download PostgreSQL. `db_engines.py` covers the other deployment, in which
+an application serves its own database.
 """
 
 from __future__ import annotations
