@@ -106,7 +106,8 @@ async def conform(make: Callable[..., Bucket[Any]]) -> None:
     await make("a:b", int).put_many(odd)
     assert [item async for item in make("a:b", int).scan(b"")] == list(odd.items())
     assert [n async for _, n in make("a:b", int).scan(b"long" * 255 + b"2")] == [3]
-    assert [item async for item in make("a", int).scan(b"")] == []
+    for similar in ("a", "a%3Ab"):
+        assert [item async for item in make(similar, int).scan(b"")] == []
 
     watch = things.watch("n")
     state = await anext(watch)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
+import pymemcache
 import pytest
 import trio
 
@@ -26,7 +28,10 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.kv._backend import BackendWrite
 from microos.kv._engine import EngineRead, EngineScan, EngineWrite, open_bucket_backend
+from microos.kv._move import BucketMove
+from microos.ring.entry import NO_VERSION, VERSION_SIZE
 from tests.behavior.app import PATIENCE, SETTINGS
 from tests.kv.test_backends import conform
 from tests.proc.processes import free_port
@@ -111,6 +116,55 @@ async def test_concurrent_writes_of_one_key_are_atomic(url: str) -> None:
                 nursery.start_soon(compete, number)
 
         assert (sorted(counts), sorted(winners)) == ([*range(1, 201)], [*range(10)])
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_memcached_notices_a_write_between_its_two_round_trips(
+    memcached_url: str, exists: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = open_bucket_backend("kv.backend", private(memcached_url), SETTINGS)
+    first, rival, last = (bytes([number]) * VERSION_SIZE for number in (1, 2, 3))
+    if exists:
+        backend.execute([BackendWrite(b"k", b"1", first, 0, None)])
+    gets_many = pymemcache.Client.gets_many
+
+    def read_and_lose_the_race(client: Any, keys: Any) -> Any:
+        monkeypatch.undo()
+        items = gets_many(client, keys)
+        backend.execute([BackendWrite(b"k", b"2", rival, 0, None)])
+        return items
+
+    monkeypatch.setattr(pymemcache.Client, "gets_many", read_and_lose_the_race)
+    (result,) = backend.execute(
+        [BackendWrite(b"k", b"3", last, 0, first if exists else NO_VERSION)]
+    )
+    backend.close()
+
+    assert isinstance(result, ConflictError)
+
+
+async def test_a_write_that_times_out_in_the_queue_is_never_sent(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.kv._engine.WORKERS", 1)
+    async with opened({"backend": private(redis_url)}) as node:
+        bucket, backend = node.kv.bucket("hits", int), engine_of(node).backend
+        execute, is_busy, may_continue = backend.execute, threading.Event(), threading.Event()
+
+        def execute_later(operations: Any) -> Any:
+            is_busy.set()
+            may_continue.wait(PATIENCE)
+            return execute(operations)
+
+        monkeypatch.setattr(backend, "execute", execute_later)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(bucket.put, "first", 1, timeout=PATIENCE))
+            await until(is_busy.is_set)
+            with pytest.raises(UnavailableError, match="didn't respond within"):
+                await bucket.put("queued", 1, timeout=0.01)
+            may_continue.set()
+
+        assert await bucket.get_many(["first", "queued"]) == {"first": 1}
 
 
 async def test_a_full_memcached_rejects_only_the_values_that_do_not_fit() -> None:
@@ -444,6 +498,25 @@ async def test_keys_move_in_both_directions_with_their_ttls(
         assert lasting is not None
         assert expiring.expires == pytest.approx(1000.0, abs=PATIENCE)
         assert lasting.expires is None
+
+
+async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        source, destination = node.kv._ends_of_move("carts", True, False)
+        await source.put("ann", 1)
+        write = destination._write
+
+        async def write_after_a_change(*arguments: Any, **options: Any) -> Any:
+            await source.put("ann", 2)
+            return await write(*arguments, **options)
+
+        monkeypatch.setattr(destination, "_write", write_after_a_change)
+        move = BucketMove(source, destination, overwrite=False, wait=PATIENCE)
+        await move.move_batch()
+
+        assert (move.outcomes, await source.get("ann")) == ({"conflict": 1}, 2)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
