@@ -28,7 +28,7 @@ from microos.errors import MicroosError, SettingsError, UnavailableError
 PROBE_INTERVAL = 2.0
 """Seconds between the probes of an engine."""
 
-STARTUP_PATIENCE = 3.0
+STARTUP_TIMEOUT = 3.0
 """Seconds for which `open` retries an unreachable engine, which may be starting too."""
 
 STARTUP_RETRY_DELAY = 0.25
@@ -96,7 +96,7 @@ class EngineMonitor:
             SettingsError: If an engine rejects the credentials or is unsuitable.
             UnavailableError: If an engine can't be reached.
         """
-        deadline = self._clock.now() + STARTUP_PATIENCE
+        deadline = self._clock.now() + STARTUP_TIMEOUT
         for engine in self._engines:
             while (error := await self._probe(engine)) is not None:
                 problem = _describe(engine, error)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from microos._base import limits
 from microos._base.callbacks import in_context
 from microos._base.hashing import xxh3
-from microos._cluster.engines import STARTUP_PATIENCE, STARTUP_RETRY_DELAY
+from microos._cluster.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._cluster.kernel import Kernel
 from microos._portal.activity import activity_context
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
@@ -110,7 +110,7 @@ class ApplicationOutbox:
 
     async def verify(self) -> None:
         """Raise unless the table exists, and its rows can be read and deleted."""
-        deadline = self._clock.now() + STARTUP_PATIENCE
+        deadline = self._clock.now() + STARTUP_TIMEOUT
         while True:
             try:
                 return await self._run(self._verify)

@@ -28,7 +28,7 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base.types import NodeId
-from microos._cluster.engines import STARTUP_PATIENCE, STARTUP_RETRY_DELAY
+from microos._cluster.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._cluster.kernel import Kernel
 from microos._cluster.statistics import QueueStatistics
 from microos._security.access import ADMIN_READ, actor
@@ -220,7 +220,7 @@ class ServedDatabase:
             RejectedError, UnavailableError, ValueError, ImportError: See `Databases.serve`.
         """
         clock = self._kernel.runtime.clock
-        deadline = clock.now() + STARTUP_PATIENCE
+        deadline = clock.now() + STARTUP_TIMEOUT
         while True:
             try:
                 await self.connect()

@@ -201,7 +201,7 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
         if node.usage is not None and not is_untrusted(node.node_id):
             used = {
-                f"`{setting}` is {url.partition(':')[0]}"
+                f"`{setting}` is {_engine_kind(url)}"
                 for setting, url, *_ in node.symptoms.engines
                 if setting.startswith(("event.", "kv."))
             }
@@ -217,6 +217,12 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             + ", but ".join(f"{used} on {format_names(names)}" for used, names in users.items()),
             "give every member and client the same backend settings",
         )
+
+
+def _engine_kind(url: str) -> str:
+    """Return the protocol that a URL names, regardless of TLS and of Valkey's own schemes."""
+    scheme = url.partition(":")[0]
+    return "redis" if scheme.startswith(("redis", "valkey")) else scheme.removesuffix("s")
 
 
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:

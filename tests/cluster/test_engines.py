@@ -33,7 +33,7 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
 
     monkeypatch.setattr(Kernel, "start", start_with_engine)
     monkeypatch.setattr(engines, "PROBE_INTERVAL", 0.01)
-    monkeypatch.setattr(engines, "STARTUP_PATIENCE", 0.0)
+    monkeypatch.setattr(engines, "STARTUP_TIMEOUT", 0.0)
     return fake
 
 

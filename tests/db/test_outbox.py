@@ -290,7 +290,7 @@ def test_a_misconfiguration_fails_at_startup(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (_service, _outbox_table):
-        monkeypatch.setattr(module, "STARTUP_PATIENCE", 0.0)
+        monkeypatch.setattr(module, "STARTUP_TIMEOUT", 0.0)
     url = engine.url
     cases: list[tuple[sa.URL, type[Exception], str]] = [
         (url.set(password="hidden"), RejectedError, "check the user, the password"),

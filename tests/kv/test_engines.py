@@ -220,7 +220,7 @@ async def test_an_unusable_backend_fails_at_startup(
         assert str(raised.value).startswith("kv.backends")
         return f"{raised.typename}: {raised.value}"
 
-    monkeypatch.setattr("microos._cluster.engines.STARTUP_PATIENCE", 0.0)
+    monkeypatch.setattr("microos._cluster.engines.STARTUP_TIMEOUT", 0.0)
     assert "the server rejected" in await failure(redis_url.replace(PASSWORD, "hunter2"))
     assert "the server rejected" in await failure(redis_url.replace(f":{PASSWORD}@", ""))
     assert "the server rejected" in await failure(redis_url.replace("/0", "/99"))

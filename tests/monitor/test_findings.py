@@ -151,6 +151,15 @@ def only_finding(*changes: Problem) -> Finding:
     return found
 
 
+def test_urls_for_one_kind_of_engine_are_not_a_mismatch() -> None:
+    seen = HEALTHY
+    for name, scheme in zip("abcd", ("redis", "rediss", "valkey", "valkeys"), strict=True):
+        engines = (("kv.backend", f"{scheme}://cache", "", 0.0),)
+        seen = changed(name, symptoms=Symptoms(engines=engines))(seen)
+
+    assert not diagnose(seen)
+
+
 def test_a_replaced_node_is_not_mistaken_for_an_older_version() -> None:
     assert not diagnose(own(version_held_by=("c",), cluster_version=CLUSTER_VERSION)(HEALTHY))
 
