@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base.arguments import require_count, require_str
 from microos._base.codec import Decoder, encode
-from microos._base.handle import Handle, any_thread
+from microos._base.handle import Handle, any_thread, in_caller, in_node
 from microos._cluster.kernel import Kernel
 from microos._security.access import acting_as, actor
 from microos.config._config import Config
@@ -141,6 +141,7 @@ class Databases(Handle):
         require_str("database", database)
         return Table(name, type, partial(self._call, database), self._events)
 
+    @in_caller
     async def _call(
         self,
         database: str,
@@ -154,16 +155,18 @@ class Databases(Handle):
         # a user's request. Admin operations retain their caller's identity.
         acting = acting_as(None) if actor.get() is None else nullcontext()
         known_by = self._clock.now() + DISCOVERY_TIMEOUT
+        call = (self._router._call_on, endpoint, arguments, timeout, None, None, None)
+        needs_loop = self._router._caller.has_middleware
         try:
             with acting:
                 while True:
                     try:
-                        result: T = await self._router._call(endpoint, arguments, timeout=timeout)
+                        result: T = await self._kernel.paths.run(*call, needs_loop=needs_loop)
                         break
                     except NoMemberError as error:
                         if error.reason != "unknown_service" or self._clock.now() >= known_by:
                             raise
-                    await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
+                    await in_node(self._pause())
         except NoMemberError as error:
             known = ", ".join(sorted({each.database for each in self.all()})) or "none"
             raise NoMemberError(
@@ -173,6 +176,9 @@ class Databases(Handle):
                 reason=error.reason,
             ) from error
         return result
+
+    async def _pause(self) -> None:
+        await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
 
     async def serve(self, name: str, url: Any, *, threads: int = THREADS) -> None:
         """Make a database available to the whole cluster for as long as this node is running.

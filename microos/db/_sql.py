@@ -277,9 +277,6 @@ class SQLBackend(SQLConnections):
             connection.execute(_insert_statement(table, fields), rows)
             return
         # One JSON parameter costs a fraction of the CPU time of a parameter per value.
-        for name in (name for name, of in fields if of is float):
-            for row in rows:
-                row[name] = repr(row[name])  # JSON has no infinity.
         name, columns = self._quote(table), ", ".join(map(self._quote, rows[0]))
         connection.exec_driver_sql(
             f"INSERT INTO {name} ({columns}) "

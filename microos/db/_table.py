@@ -22,7 +22,7 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, type_name
-from microos._base.handle import Handle, any_thread, in_caller, in_node
+from microos._base.handle import Handle, any_thread, in_caller
 from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
@@ -146,7 +146,7 @@ class Table(Handle, Generic[T]):
             UnavailableError: If the database is unreachable.
             RejectedError: If the stored record is not of this table's type.
         """
-        row = await in_node(self._call("read", _row, (self._schema, _check_id(id)), timeout))
+        row = await self._call("read", _row, (self._schema, _check_id(id)), timeout)
         return None if row is None else self._record(row)
 
     @in_caller
@@ -191,9 +191,7 @@ class Table(Handle, Generic[T]):
             NoMemberError, UnavailableError: As for `read`.
         """
         search = SearchRequest(self._conditions(where), self._key(order_by), reverse, after, limit)
-        found = await in_node(
-            self._call("search", _search_response, (self._schema, search), timeout)
-        )
+        found = await self._call("search", _search_response, (self._schema, search), timeout)
         page, unreadable = Page[T](), dict[str, RejectedError]()
         for row in found.rows:
             try:
@@ -246,7 +244,7 @@ class Table(Handle, Generic[T]):
             RejectedError, NoMemberError, UnavailableError: As for `search`.
         """
         arguments = (self._schema, self._conditions(where))
-        count: int = await in_node(self._call("count", _integer, arguments, timeout))
+        count: int = await self._call("count", _integer, arguments, timeout)
         return count
 
     # Writing.
@@ -356,6 +354,7 @@ class Table(Handle, Generic[T]):
         """
         return await self._write("put", id, value, if_version, ttl, publish, timeout)
 
+    @in_caller
     async def delete(
         self, id: str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
@@ -389,7 +388,7 @@ class Table(Handle, Generic[T]):
         data = self._encode(id, value)
         events = [self._event(topic, each, id) for topic, each in (publish or {}).items()]
         arguments = (self._schema, _check_id(id), data, mode, if_version, ttl, events)
-        version: int = await in_node(self._call("write", _integer, arguments, timeout))
+        version: int = await self._call("write", _integer, arguments, timeout)
         return version
 
     def _event(self, topic: str, value: Any, id: str) -> EventRecord:

@@ -414,6 +414,29 @@ def test_batched_writes_are_atomic(database: Database) -> None:
     assert ids(database, schema) == ["a"]
 
 
+def test_a_batch_stores_extreme_values_exactly(database: Database) -> None:
+    if not database.has_batches:
+        pytest.skip("this database has no batches")
+    kinds: Any = {"s": "text", "n": "integer", "x": "float", "b": "boolean", "t": "time"}
+    schema = TableDefinition("extremes", kinds)
+    records = {
+        '{"a",\\}': ("'%s\\u0000\"", -(2**63), 5e-324, False, "0001-01-01T00:00:00.000001Z"),
+        "NULL": ("🙂 ", 2**63 - 1, sys.float_info.max, True, "9999-12-31T23:59:59.999999Z"),
+    }
+    values = {id: dict(zip(kinds, each, strict=True)) for id, each in records.items()}
+    requests = [
+        WriteRequest(schema, id, msgspec.json.encode(each).decode(), "put", None, None, ())
+        for id, each in values.items()
+    ]
+    for _ in ("insert", "replace"):
+        versions = database.write_batch(requests)
+
+    rows: Any = database.read_batch([(schema, id) for id in values])
+    assert [row.version for row in rows] == versions
+    assert [row.data for row in rows] == [request.data for request in requests]
+    assert [database.count(schema, where) for where in values.values()] == [1, 1]
+
+
 def test_each_request_in_a_batch_has_its_own_outcome(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,12 @@ from alembic.operations import Operations
 from pydantic import BaseModel
 from sqlalchemy import orm
 from sqlalchemy.dialects import mysql
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import (
+    AsyncSession,
+    async_scoped_session,
+    async_sessionmaker,
+    create_async_engine,
+)
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
 
 import microos.aio
@@ -174,8 +179,12 @@ def test_async_sessions_and_their_urls_work(engine: sa.Engine) -> None:
                     await session.commit()
             async with own.begin() as connection:
                 await outbox.publish(connection, "paid", 2)
+            scoped = async_scoped_session(async_sessionmaker(own), asyncio.current_task)
+            await outbox.publish(scoped, "paid", 3)
+            await scoped.commit()
+            await scoped.remove()
 
-            assert await published(node, engine) == [0, 1, 2]
+            assert await published(node, engine) == [0, 1, 2, 3]
 
     asyncio.run(main())
 
