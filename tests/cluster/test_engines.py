@@ -10,6 +10,7 @@ import trio
 import microos
 from microos._cluster import engines
 from microos._cluster.kernel import Kernel
+from microos.monitor import Finding
 
 URL = "redis://user:hunter2@db.example:6379"
 
@@ -42,7 +43,7 @@ def open_node(data_dir: Path, observe: Callable[[str, object], None] | None = No
     return microos.open(settings=settings, observe=observe)
 
 
-async def engine_findings(node: microos.Node, count: int) -> list[microos.monitor.Finding]:
+async def engine_findings(node: microos.Node, count: int) -> list[Finding]:
     with trio.fail_after(60):
         while True:
             found = [each for each in await node.monitor.findings() if each.check == "engine_down"]
