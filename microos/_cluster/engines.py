@@ -28,6 +28,9 @@ from microos.errors import MicroosError, SettingsError, UnavailableError
 PROBE_INTERVAL = 2.0
 """Seconds between the probes of an engine."""
 
+PROBE_TIMEOUT = 15.0
+"""Seconds after which an engine is reported as down, although its probe hasn't returned."""
+
 STARTUP_TIMEOUT = 3.0
 """Seconds for which `open` retries an unreachable engine, which may be starting too."""
 
@@ -121,7 +124,15 @@ class EngineMonitor:
     async def _watch(self, engine: _Engine) -> None:
         while True:
             await self._clock.sleep_until(self._clock.now() + PROBE_INTERVAL)
-            self._record(engine, await self._probe(engine))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._report_silence, engine)
+                self._record(engine, await self._probe(engine))
+                nursery.cancel_scope.cancel()
+
+    async def _report_silence(self, engine: _Engine) -> None:
+        """A frozen server still acknowledges TCP keepalives, so a query can block indefinitely."""
+        await self._clock.sleep_until(self._clock.now() + PROBE_TIMEOUT)
+        self._record(engine, UnavailableError(f"no response within {PROBE_TIMEOUT:g} s"))
 
     async def _probe(self, engine: _Engine) -> MicroosError | None:
         try:

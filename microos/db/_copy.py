@@ -9,6 +9,7 @@ from typing import Any
 from microos._base import limits
 from microos.db._backend import DatabaseBackend, RowQuery, RowWrite, open_backend, url_text
 from microos.db._fields import IndexedFields
+from microos.db._outbox import SCHEMA as OUTBOX
 from microos.errors import ConflictError, RejectedError
 
 
@@ -27,7 +28,8 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         target: The URL of a database that microos has never used.
 
     Raises:
-        RejectedError: If the source has no tables, or a record doesn't match its table's schema.
+        RejectedError: If the source has no tables, a record doesn't match its table's schema, or
+            there are unpublished events and the target doesn't support the outbox.
         ConflictError: If microos has already used the target.
         ValueError: If a URL is invalid.
 
@@ -39,7 +41,7 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         closing(open_backend(url_text(source), 1)) as old,
         closing(open_backend(url_text(target), 1)) as new,
     ):
-        tables = old.tables()
+        tables = dict(old.tables())
         if not tables:
             raise RejectedError("the source database has no microos tables; check its URL")
         if used := new.tables():
@@ -47,6 +49,12 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
                 f"the target database already has tables ({', '.join(used)}); use an empty one",
                 reason="exists",
             )
+        if not new.has_transactions and tables.pop(OUTBOX.name, None) is not None:
+            if old.search(OUTBOX.name, RowQuery(0, limit=1)):
+                raise RejectedError(
+                    "the source has unpublished events, and the target doesn't support the outbox; "
+                    f"serve the source until its table {OUTBOX.name!r} is empty"
+                )
         counts = {}
         for name, kinds in tables.items():
             new.prepare(name, kinds)

@@ -101,7 +101,10 @@ async def relay(store: OutboxStore, events: Events, clock: Clock) -> None:
                     try:
                         await publish([row])
                     except (RejectedError, RemoteProtocolError) as error:
-                        rejected[row.topic] = error
+                        rejected[row.topic] = RejectedError(
+                            f"the outbox row with the ID {row.id!r} is holding up its topic; "
+                            f"resolve this error, or delete the row: {error}"
+                        )
                     else:
                         await store.remove([row])
         else:

@@ -111,7 +111,8 @@ class Outbox:
             UnauthorizedError: If the caller isn't allowed to publish to the topic.
             LimitError: If the event is too large.
             TypeError: If `value` is not of the topic's type, or `session` is not a session.
-            ValueError: If the topic is invalid, or the connection is in autocommit mode.
+            ValueError: If the topic is invalid, the connection is in autocommit mode, or its
+                `schema_translate_map` applies to the outbox table.
         """
         if not (hasattr(session, "commit") and hasattr(session, "execute")):
             raise TypeError(
@@ -138,6 +139,13 @@ class Outbox:
             raise ValueError(
                 "the outbox needs a transaction, but the connection's isolation level is "
                 "AUTOCOMMIT; use another isolation level, or publish to the topic directly"
+            )
+        table = self._statement.table
+        if (schema := connection.schema_for_object(table)) != table.schema:
+            raise ValueError(
+                f"the connection's schema_translate_map moves the outbox table to {schema!r}, "
+                "where the relay wouldn't find the event; define the table in a MetaData whose "
+                "schema isn't translated"
             )
         connection.execute(self._statement, row)
         return str(row["id"])

@@ -37,7 +37,7 @@ import trio
 from microos._base.handle import in_caller, in_node
 from microos._base.types import Version
 from microos._cluster.kernel import Kernel
-from microos.errors import ConflictError, MicroosError, UnauthorizedError
+from microos.errors import ConflictError, LimitError, MicroosError, RejectedError, UnauthorizedError
 from microos.kv._bucket import Bucket, Item
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class CacheLookup:
             self._claim = await self._put_claim(token, replaced)
         except ConflictError:
             return False
-        except UnauthorizedError:
+        except RejectedError:
             raise
         except BaseException:
             # The write may still take effect, and only this caller can release the claim.
@@ -248,7 +248,9 @@ class CacheLookup:
                 return
             except (ConflictError, UnauthorizedError):
                 return
-            except MicroosError:
+            except MicroosError as error:
+                if isinstance(error, LimitError):
+                    self.has_failed = False  # There is no room for the marker, so delete the claim.
                 await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
 
     async def _find_claim(self, token: bytes, replaced: Version) -> Version:

@@ -152,7 +152,7 @@ class MemcachedBackend(BucketBackend):
             with self._connected() as client:
                 for _ in range(CAS_ATTEMPTS_MAX):
                     if pending:
-                        _attempt(client, operations, results, pending, sent)
+                        _attempt(client, operations, results, pending, sent, self.evicts)
         except (MemcacheError, OSError) as error:
             failure = partial(connection_error, "memcached", error)
         for key, indexes in pending.items():
@@ -213,6 +213,7 @@ def _attempt(
     results: list[BackendResult],
     pending: dict[bytes, list[int]],
     sent: dict[bytes, bytes],
+    evicts: bool,
 ) -> None:
     """Read the keys that need it, apply each key's operations in turn, and store what changed.
 
@@ -223,7 +224,7 @@ def _attempt(
     needed = {
         key: None
         for key, indexes in pending.items()
-        if not all(_is_blind(operations[index]) for index in indexes)
+        if not all(_is_blind(operations[index], evicts) for index in indexes)
     }
     items, now = client.gets_many(needed), _now_ms()
     commands = {}
@@ -271,11 +272,12 @@ def _attempt(
             del sent[key]
 
 
-def _is_blind(operation: BackendOperation) -> bool:
-    """Return whether an operation doesn't depend on the key's current value."""
-    if isinstance(operation, bytes):
+def _is_blind(operation: BackendOperation, evicts: bool) -> bool:
+    """Return whether an operation can be sent without reading the key first."""
+    if isinstance(operation, bytes) or (operation.condition, operation.amount) != (None, None):
         return False
-    return operation.condition is None and operation.amount is None
+    # When a `set` fails for lack of memory, the server drops the old value, whereas `cas` keeps it.
+    return evicts or operation.value is None
 
 
 def _apply(operation: BackendOperation, entry: bytes | None) -> tuple[bytes | None, BackendResult]:

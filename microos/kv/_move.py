@@ -77,6 +77,12 @@ async def _move_key(
         found = await destination._read(key, False, wait)
         if found is None or value_of(found) != value_of(entry):
             return "conflict"
+        # Rewrite an equal value, because it may expire sooner, or be about to be deleted by a move
+        # in the opposite direction.
+        try:
+            await write(condition=version_to_int(visible_version_of(found)))
+        except ConflictError:
+            return "conflict"
     try:
         version = version_to_int(visible_version_of(entry))
         await source._write(key, None, 0, condition=version, **options)

@@ -278,10 +278,10 @@ class RedisBackend(BucketBackend):
         for source in dict.fromkeys([self._source, *self._seeds, *self._pools.copy()]):
             try:
                 ranges = self._call(source, "CLUSTER", "SLOTS")
-            except redis.ResponseError:  # A standalone server or a proxy.
-                self._slots = None
-                return [self._source]
             except (redis.RedisError, _NotSentError) as error:
+                if isinstance(error, redis.ResponseError) and not self._is_cluster_node(source):
+                    self._slots = None
+                    return [self._source]
                 failures.append(error)
                 continue
             slots = [source] * REDIS_CLUSTER_HASH_SLOTS
@@ -295,6 +295,13 @@ class RedisBackend(BucketBackend):
             return primaries
         raise failures[0]
 
+    def _is_cluster_node(self, address: Address) -> bool:
+        """Ask with the one command that neither an ACL nor a running script can block."""
+        try:
+            return b"cluster" in self._call(address, "HELLO")
+        except redis.ResponseError:  # A proxy.
+            return False
+
     def _inspect(self, address: Address) -> tuple[bool, str]:
         """Return whether a primary evicts keys, and why it may lose writes, if it may."""
         try:
@@ -307,7 +314,8 @@ class RedisBackend(BucketBackend):
             return True, "it evicts keys; set `maxmemory-policy noeviction`"
         if info.get("aof_enabled") != "1":
             return False, "it has no append-only file; set `appendonly yes`, `appendfsync always`"
-        if info.get("connected_slaves", "0") != "0":
+        # A backup with `redis-cli --rdb` is listed as a replica too, but it never comes online.
+        if any("state=online" in value for value in info.values()):
             return False, "it replicates asynchronously, so a failover can lose recent writes"
         try:
             found = self._call(address, "CONFIG", "GET", "*appendfsync*")

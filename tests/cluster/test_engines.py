@@ -1,5 +1,6 @@
 """The engine monitor fails a node's startup, and reports outages until they end."""
 
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,12 @@ URL = "redis://user:hunter2@db.example:6379"
 class FakeEngine:
     error: Exception | None = None
 
+    def __init__(self) -> None:
+        self.is_responding = threading.Event()
+        self.is_responding.set()
+
     def probe(self) -> None:
+        self.is_responding.wait()
         if self.error is not None:
             raise self.error
 
@@ -96,3 +102,18 @@ async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
     with pytest.raises(microos.SettingsError):
         async with open_node(tmp_path):
             pass
+
+
+async def test_an_engine_is_reported_while_its_probe_hangs(
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(engines, "PROBE_TIMEOUT", 0.1)
+    async with open_node(tmp_path) as node:
+        await node.wait_ready()
+        engine.is_responding.clear()
+        try:
+            [found] = await engine_findings(node, 1)
+        finally:
+            engine.is_responding.set()
+        assert "no response within" in found.problem
+        await engine_findings(node, 0)

@@ -156,6 +156,9 @@ def test_only_committed_events_are_published(engine: sa.Engine) -> None:
             with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
                 with pytest.raises(ValueError, match="needs a transaction"):
                     outbox.publish(connection, "paid", 0)
+            with engine.execution_options(schema_translate_map={None: "t"}).begin() as connection:
+                with pytest.raises(ValueError, match="the relay wouldn't find the event"):
+                    outbox.publish(connection, "paid", 0)
 
             assert await published(node, engine) == [0, 1, large]
 
@@ -294,6 +297,24 @@ def test_nothing_is_lost_when_the_server_is_killed_under_load(
     asyncio.run(main())
 
 
+def test_a_malformed_row_is_named_and_does_not_block_other_topics(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("microos.db._outbox.SLOW_POLL_INTERVAL", 0.2)
+    monkeypatch.setattr("microos.db._outbox.REPORT_INTERVAL", 0.0)
+
+    async def main() -> None:
+        async with open_node() as node, node.event.topic("paid").subscribe() as events:
+            outbox = await node.db.outbox(engine, OUTBOX)
+            with engine.begin() as connection:
+                connection.execute(OUTBOX.insert(), {"id": "poison", "topic": 1, "record": b"?"})
+                outbox.publish(connection, "paid", 1)
+            assert (await anext(events)).value == 1
+            await until(lambda: "the ID 'poison' is holding up its topic" in caplog.text)
+
+    asyncio.run(main())
+
+
 @everywhere
 def test_a_misconfiguration_fails_at_startup(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
@@ -345,6 +366,10 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
             await asyncio.gather(*(orders.put(f"o-{n}", Order(total=n)) for n in range(120)))
             before = await orders.search(total__lt=50, order_by="total", limit=100)
 
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("microos.db._sql.SQLBackend.has_transactions", False)
+            with pytest.raises(RejectedError, match="the target doesn't support the outbox"):
+                copy_database(source, engine.url)
         assert copy_database(source, engine.url) == {"microos_outbox": 1, "orders": 121}
         with pytest.raises(ConflictError, match="already has tables"):
             copy_database(source, engine.url)

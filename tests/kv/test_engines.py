@@ -29,6 +29,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._backend import BackendWrite
+from microos.kv._cache import RELEASE_RETRY_DELAY
 from microos.kv._engine import EngineRead, EngineScan, EngineWrite, open_bucket_backend
 from microos.kv._move import BucketMove
 from microos.ring.entry import NO_VERSION, VERSION_SIZE
@@ -177,11 +178,54 @@ async def test_a_full_memcached_rejects_only_the_values_that_do_not_fit() -> Non
             values = {str(number): bytes(100_000) for number in range(200)}
             with pytest.raises(LimitError, match="out of memory") as raised:
                 await blobs.put_many(values)
+            with pytest.raises(LimitError, match="out of memory"):
+                await blobs.put("kept", values["0"])
 
             stored = {key async for key, _ in blobs.scan()}
             assert (
                 stored == {"kept", *values} - {*cast(Any, raised.value.facts["keys"])} != {"kept"}
             )
+
+
+async def test_a_full_redis_neither_stalls_a_cached_function_nor_gets_retried() -> None:
+    with running_cache("redis") as server, connect(server.url) as redis:
+        async with opened({"backend": server.url}):
+
+            @microos.cached(ttl=60.0, timeout=10 * PATIENCE)
+            async def load(number: int) -> int:
+                redis.config_set("maxmemory", 1)
+                return number
+
+            await load(0)
+            await until(lambda: redis.dbsize() == 0)  # Other callers would wait for the claim.
+            redis.config_resetstat()
+            await load(1)
+            await trio.sleep(3 * RELEASE_RETRY_DELAY)
+            assert redis.info("commandstats")["cmdstat_evalsha"]["calls"] == 2
+
+
+async def test_a_backup_is_not_taken_for_a_replica() -> None:
+    with running_cache("redis", "--repl-diskless-sync-delay", "600") as server:
+        with connect(server.url) as redis, connect(server.url) as backup:
+            backup.connection_pool.get_connection().send_command("SYNC")
+            await until(lambda: redis.info()["connected_slaves"] == 1)
+            async with opened({"backend": server.url}) as node:
+                await node.kv.bucket("stock", durable=True).put("book", 1)
+
+
+async def test_a_cluster_that_hides_its_slots_is_not_taken_for_one_server(
+    redis_cluster_url: str, redis_url: str
+) -> None:
+    def restricted(url: str) -> dict[str, str]:
+        with connect(url) as redis:
+            redis.execute_command("ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-cluster")
+        return {"backend": private(url.replace(f":{PASSWORD}@", "app:pw@"))}
+
+    with pytest.raises(SettingsError, match=r"(?i)cluster.*the user's ACL"):
+        async with opened(restricted(redis_cluster_url)):
+            pass
+    async with opened(restricted(redis_url)) as node:
+        assert await node.kv.buckets() == []
 
 
 async def test_an_update_keeps_the_exact_expiry(redis_url: str) -> None:
@@ -479,7 +523,7 @@ async def test_keys_move_in_both_directions_with_their_ttls(
         await embedded.put_many(values)
         await embedded.put("ttl", 1, ttl=1000.0)
         await embedded.put("both", 1)
-        await external.put_many({b"both": 2, b"\xff0": 0})
+        await external.put_many({b"both": 2, b"\xff0": 0}, ttl=500.0)
 
         with pytest.raises(ConflictError, match="1 keys of 'carts' have another value"):
             await admin(node, "kv.move", bucket="carts", destination="engine")
@@ -498,6 +542,9 @@ async def test_keys_move_in_both_directions_with_their_ttls(
         assert lasting is not None
         assert expiring.expires == pytest.approx(1000.0, abs=PATIENCE)
         assert lasting.expires is None
+        equal = await embedded.read(b"\xff0")
+        assert equal is not None
+        assert equal.expires is None
 
 
 async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
