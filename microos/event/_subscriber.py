@@ -243,13 +243,17 @@ class ConsumerGroups:
             await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
             count = group.unhandled(chunk)
             if count:
-                self._expired.labels(name).inc(count)
                 advice = (
                     "add consumers or increase the retention period with `microos event retention`"
                     if group.consumers
                     else f"start a consumer, or run `microos event delete-group {name}`"
                 )
-                self.kernel.runtime.observe("event", EventsExpired(name, count, advice))
+                self.report_expired(name, count, advice)
+
+    def report_expired(self, group: str, count: int, advice: str) -> None:
+        """Count and log events that were removed before a group had handled them."""
+        self._expired.labels(group).inc(count)
+        self.kernel.runtime.observe("event", EventsExpired(group, count, advice))
 
     def add(self, consumer: GroupConsumer) -> None:
         """Register a new consumer, which joins its group when the node starts.

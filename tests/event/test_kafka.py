@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import signal
+import struct
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
@@ -21,15 +23,19 @@ from cloudevents.core.bindings.kafka import KafkaMessage, from_binary, to_binary
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import CloudEvent
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
 
 import microos
 from microos import Event, Service, Settings
+from microos._base import limits
 from microos._base.kafka_url import parse_url
 from microos._node.node import Node
 from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
 from microos.event._group_machine import PartitionProgress, UnackedEvent
-from microos.event._kafka.consumer import BACKLOG_MAX
+from microos.event._kafka.cluster import KafkaCluster
+from microos.event._kafka.consumer import BACKLOG_MAX, _Poller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
+from microos.event._subscriber import ConsumerGroups
 from tests.event.test_stores import opened, until
 from tests.servers.databases import PASSWORD, USER
 from tests.servers.kafka import KafkaServer
@@ -225,6 +231,97 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
     assert handled == [0, *range(2, total)]
 
 
+async def test_large_events_behind_a_failing_key_pause_only_their_partition(
+    kafka: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "EVENTS_PENDING_BYTES", 10_000)
+    shop, keys = Service("shop"), list[str]()
+
+    @shop.on("image", group="shop", durable=True)
+    async def handle(image: bytes, event: Event[bytes]) -> None:
+        keys.append(event.key)
+        if event.key == "foobar":
+            raise ValueError("not this one")
+
+    async with opened(kafka, shop) as (member, _):
+        topic = member.event.topic("image", bytes)
+        await topic.publish(bytes(20_000), key="foobar", timeout=60.0)
+        await until(lambda: len(keys) > 1)
+        await topic.publish(b"", key="abc")
+        await until(lambda: "abc" in keys)
+        assert await member.event.failing("shop")
+
+
+async def test_events_that_kafka_deletes_unhandled_are_reported(
+    kafka: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, handled, expired = Service("shop"), list[int](), list[int]()
+    admin, may_handle, total = AdminClient(plain_options(kafka)), trio.Event(), 10
+    monkeypatch.setattr(ConsumerGroups, "report_expired", lambda *given: expired.append(given[2]))
+    monkeypatch.setattr("microos.event._kafka.consumer.BACKLOG_MAX", 1)
+    paused: list[Any] = []
+
+    def pause(poller: _Poller, consumer: Consumer, partitions: Any) -> None:
+        original(poller, consumer, partitions)
+        paused.extend(partitions)
+
+    original = _Poller._pause
+    monkeypatch.setattr(_Poller, "_pause", pause)
+
+    @shop.on("order.placed", group="shop", durable=True)
+    async def handle(number: int) -> None:
+        await may_handle.wait()
+        handled.append(number)
+
+    async def publish_and_delete(start: int) -> None:
+        await topic.publish_many(range(start, start + total), keys=["a"] * total)
+        end = TopicPartition(parse_url(kafka).prefix + "order.placed", 0, start + total - 1)
+        (deletion,) = admin.delete_records([end]).values()
+        await trio.to_thread.run_sync(deletion.result)
+
+    async with opened(kafka + "&partitions=1") as (member, _):
+        topic = member.event.topic("order.placed", int)
+        async with client_of(member, shop):
+            await topic.publish(0, key="a", timeout=60.0)
+            await until(lambda: paused)
+            await publish_and_delete(1)
+            may_handle.set()
+            await until(lambda: len(handled) == 2)
+        await publish_and_delete(total + 1)
+        async with client_of(member, shop):
+            await until(lambda: len(handled) == 3)
+    assert (handled, expired) == ([0, total, 2 * total], [total - 1] * 2)
+
+
+async def test_publishing_outlasts_a_deleted_topic_and_a_hung_broker(
+    kafka: str, kafka_server: KafkaServer
+) -> None:
+    admin = AdminClient(plain_options(kafka))
+    async with opened(kafka) as (member, _):
+        topic = member.event.topic("order.placed", int)
+        await topic.publish(1, timeout=60.0)
+        assert kafka_server.process is not None
+        kafka_server.process.send_signal(signal.SIGSTOP)
+        try:
+            with pytest.raises(UncertainError):
+                await topic.publish(2, timeout=0.1)
+            with pytest.raises(UnavailableError):
+                await topic.publish(3)
+        finally:
+            kafka_server.process.send_signal(signal.SIGCONT)
+
+        async def is_published() -> bool:
+            with suppress(UnavailableError, UncertainError):
+                return bool(await topic.publish(4, timeout=1.0))
+            return False
+
+        await until(is_published)
+        (deletion,) = admin.delete_topics([parse_url(kafka).prefix + "order.placed"]).values()
+        await trio.to_thread.run_sync(deletion.result)
+        with trio.fail_after(25):  # librdkafka takes 30 s to report that a topic is missing.
+            await until(is_published)
+
+
 async def test_an_event_that_crashes_its_consumers_becomes_a_dead_letter(kafka: str) -> None:
     url = kafka + "&session.timeout.ms=2000"
     async with opened(url) as (member, _), trio.open_nursery() as nursery:
@@ -277,6 +374,35 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
     assert ledger.overlaps == []
     for numbers in ledger.handled.values():
         assert list(dict.fromkeys(numbers)) == sorted(set(numbers))
+
+
+async def test_the_probe_reports_a_fenced_broker() -> None:
+    """A broker that resumes after a hang omits itself from the metadata for a moment."""
+
+    async def serve(stream: trio.SocketStream) -> None:
+        data = b""
+        with suppress(trio.BrokenResourceError):
+            async for chunk in stream:
+                data += chunk
+                while len(data) >= (end := 4 + int.from_bytes(data[:4])):
+                    request, data = data[4:end], data[end:]
+                    # The only supported request, apart from ApiVersions, is Metadata v1.
+                    body = struct.pack(">hbhhhbib", 0, 2, 3, 0, 1, 0, 0, 0)
+                    if int.from_bytes(request[:2]) == 3:
+                        body = struct.pack(">iii", 0, -1, 0)
+                        if not is_fenced:
+                            body = struct.pack(">iih9sihii", 1, 1, 9, b"127.0.0.1", port, -1, 1, 0)
+                    await stream.send_all((4 + len(body)).to_bytes(4) + request[4:8] + body)
+
+    async with trio.open_nursery() as nursery:
+        (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        port, is_fenced = listener.socket.getsockname()[1], False
+        cluster = KafkaCluster(f"kafka://127.0.0.1:{port}", "shop")
+        await cluster.run(cluster.probe, 30.0)
+        is_fenced = True
+        with pytest.raises(UnavailableError):
+            await cluster.run(cluster.probe, 0.5)
+        nursery.cancel_scope.cancel()
 
 
 async def test_the_move_to_kafka_loses_no_event(kafka: str, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ Apart from `run`, the methods block, and so run in worker threads.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -64,6 +64,7 @@ _CONSUMER_DEFAULTS = {
     "queued.max.messages.kbytes": 16 * 1024,
     "fetch.queue.backoff.ms": 20,
     "fetch.wait.max.ms": 200,  # Resuming a partition waits for the fetch in flight.
+    "topic.metadata.refresh.interval.ms": 10_000,  # By default, new partitions wait five minutes.
 }
 
 _MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
@@ -101,6 +102,7 @@ class KafkaCluster:
                 self._last_error = error
 
         options: dict[str, Any] = {**self.url.options, "error_cb": on_error}
+        options["allow.auto.create.topics"] = False  # `probe` asks for a topic that doesn't exist.
         try:
             return AdminClient(options)
         except KafkaException as error:
@@ -142,14 +144,17 @@ class KafkaCluster:
 
     def probe(self, timeout: float = TIMEOUT / 2) -> None:
         """Check that a broker responds, as `EngineMonitor.add` requires."""
+        topic = self.url.prefix + "microos.probe"
         for _ in range(max(1, round(timeout / PROBE_STEP))):
-            try:
-                self._admin.describe_cluster(request_timeout=timeout).result(PROBE_STEP)
-                self._admin.poll(0)
+            brokers = {}
+            with suppress(KafkaException):
+                # `describe_cluster` crashes the process if a fenced broker responds without any
+                # brokers (librdkafka 2.16), and listing all topics is expensive.
+                brokers = self._admin.list_topics(topic, PROBE_STEP).brokers
+            self._admin.poll(0)
+            if brokers:
                 self._last_error = None
                 return
-            except (KafkaException, TimeoutError):
-                self._admin.poll(0)
             error = self._last_error
             # A broker that disconnects during the handshake may merely be restarting.
             if (

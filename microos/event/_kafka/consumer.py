@@ -52,7 +52,12 @@ from microos.event._kafka.cluster import (
     Partition,
     TopicPartition,
 )
-from microos.event._kafka.progress import PushedConsumerCore, from_commit, to_commit
+from microos.event._kafka.progress import (
+    PushedConsumerCore,
+    from_commit,
+    to_commit,
+    without_expired,
+)
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.event._kafka.records import base_position
 from microos.event._record import StoredEvent, decode_record
@@ -346,14 +351,17 @@ class _Membership:
     async def report(self, problem: str) -> None:
         self._consumer._report_failure("", problem)
 
+    async def report_expired(self, partition: Partition, count: int) -> None:
+        advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"
+        self._consumer._groups.report_expired(self._consumer.declared.group, count, advice)
+
     def _is_full(self) -> bool:
         """Return whether polling must wait, and pause the partitions that stay full."""
         core, now = self._core, self._clock.now()
-        limit = BACKLOG_MAX if core.size < limits.EVENTS_PENDING_BYTES else 0
-        if core.size < limits.EVENTS_PENDING_BYTES // 2:
-            self._paused = {
-                each for each in self._paused if core.backlog(self._numbers[each]) > limit // 2
-            }
+        # An empty partition is never full, so that one key's large events can't block all others.
+        limit = BACKLOG_MAX if core.size < limits.EVENTS_PENDING_BYTES else 1
+        low = BACKLOG_MAX // 2 if core.size < limits.EVENTS_PENDING_BYTES // 2 else 0
+        self._paused = {each for each in self._paused if core.backlog(self._numbers[each]) > low}
         full = {each for each, number in self._numbers.items() if core.backlog(number) >= limit}
         self._full_since = min(self._full_since, now) if full - self._paused else inf
         if now >= self._full_since + PAUSE_AFTER:
@@ -448,15 +456,13 @@ class _Poller:
                 topic = message.topic().removeprefix(self._cluster.url.prefix)
                 partition = topic, message.partition()
                 events = batch[partition][0] if partition in batch else []
+                if (offset := message.offset()) != self._next.get(partition, offset):
+                    self._on_jump(consumer, partition, offset)
+                self._next[partition] = offset + (error is None)
                 if error is None:
-                    if (offset := message.offset()) < self._next.get(partition, 0):
-                        # Kafka has lost events and reuses their offsets, which we would skip.
-                        self._commit(consumer, [self._cluster.topic_partition(partition, offset)])
-                        raise _MembershipLostError
-                    self._next[partition] = offset + 1
                     events.append(self._cluster.event_of(message, self._hint))
                 # The end of a partition may follow offsets without events, such as commit markers.
-                until = base_position(*partition) + message.offset() - (error is not None)
+                until = base_position(*partition) + offset - (error is not None)
                 batch[partition] = events, until
             elif error.fatal():
                 raise KafkaException(error)
@@ -464,6 +470,20 @@ class _Poller:
                 self._problem = problem
                 self._call(self._member.report, f"event.backend: {problem}")
         return batch
+
+    def _on_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
+        """Handle an unexpected offset. Compaction and transactions leave harmless gaps."""
+        name, expected = self._cluster.topic_partition(partition), self._next[partition]
+        if offset < expected:
+            # Kafka has lost events and reuses their offsets, which we would skip. Earlier events
+            # may still be pending, so the committed offset must not advance.
+            (committed,) = consumer.committed([name], TIMEOUT)
+            offset = min(offset, committed.offset) if committed.offset >= 0 else offset
+            self._commit(consumer, [self._cluster.topic_partition(partition, offset)])
+            raise _MembershipLostError
+        first, _ = consumer.get_watermark_offsets(name, cached=True)
+        if first > expected:
+            self._call(self._member.report_expired, partition, min(first, offset) - expected)
 
     def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _PollerActions:
         actions: _PollerActions = self._call(self._member.exchange, batch, is_revoked)
@@ -500,15 +520,17 @@ class _Poller:
             base = base_position(*partition)
             progress = from_commit(starts.get(partition, found.offset), found.metadata, base)
             first, end = firsts[partition], ends[partition]
-            if partition not in starts and (
-                found.offset < first or progress.position >= base + end
-            ):
+            if partition not in starts and progress.position >= base + end:
                 self._call(
                     self._member.report,
-                    f"event.backend: Kafka has deleted or lost events of {partition[0]!r} that may "
+                    f"event.backend: Kafka has lost events of {partition[0]!r} that may "
                     f"not have been handled; partition {partition[1]} restarts at offset {first}",
                 )
                 progress = from_commit(first, None, base)
+            elif partition not in starts:
+                progress, expired = without_expired(progress, base + first)
+                if expired:
+                    self._call(self._member.report_expired, partition, expired)
             crashes = min(2, progress.crashes + (not progress.releases))
             progress = msgspec.structs.replace(progress, crashes=crashes, releases=False)
             assigned[partition] = progress, base + end - 1

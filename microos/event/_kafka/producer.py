@@ -109,17 +109,19 @@ class KafkaProducer:
                 except (BufferError, KafkaException) as error:
                     raise self._not_queued(error, i) from None
             await deliveries.done.wait(lambda: None)
+        if deliveries is not None and not deliveries.missing and deliveries.error is None:
+            return deliveries.positions
+        self._topics -= topics  # Somebody may have deleted them.
+        # A hung broker keeps its connections open, so only a timeout reveals it.
+        self._is_down |= deliveries is None or deliveries.missing > 0
         if deliveries is None:
             raise UnavailableError(
                 f"event.backend: Kafka did not respond within {timeout:g} s, so nothing was "
                 "published; check that Kafka is running",
                 reason="deadline",
             )
-        if deliveries.missing:
+        if deliveries.missing or deliveries.error is None:
             raise _uncertain(f"no response within {timeout:g} s", "deadline")
-        if deliveries.error is None:
-            return deliveries.positions
-        self._topics -= topics  # Somebody may have deleted them.
         failure = self._cluster.translate(deliveries.error)
         if isinstance(failure, RejectedError | LimitError) and not any(deliveries.positions):
             raise failure

@@ -80,6 +80,14 @@ def from_commit(offset: int, text: str | None, base: int, number: int = 0) -> Pa
     return PartitionProgress(number, first - 1, releases=True)
 
 
+def without_expired(progress: PartitionProgress, first: int) -> tuple[PartitionProgress, int]:
+    """Advance to the first retained position, and count the unhandled events before it."""
+    pending = tuple(each for each in progress.pending if each.position >= first)
+    position = max(progress.position, first - 1)
+    expired = len(progress.pending) - len(pending) + position - progress.position
+    return msgspec.structs.replace(progress, position=position, pending=pending), expired
+
+
 class PushedConsumerCore(ConsumerCore):
     """A core that accepts every event it is given, because Kafka can't reread a single key.
 
