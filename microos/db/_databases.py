@@ -4,7 +4,7 @@
     orders = node.db.table("orders", Order, database="shop")         on any node
 
 A served database is an ordinary service, here named `db.shop`, so database requests use the same
-routing, load shedding, retries and tracing as any other RPC.
+data path, routing, load shedding, retries and tracing as any other RPC.
 """
 
 from __future__ import annotations
