@@ -45,6 +45,8 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
         >>> table.columns.keys()
         ['position', 'id', 'topic', 'record']
     """
+    if not isinstance(metadata, sa.MetaData):
+        raise TypeError(f"metadata must be a MetaData, such as Base.metadata, got {metadata!r}")
     large = import_module("sqlalchemy.dialects.mysql").MEDIUMBLOB()  # A BLOB holds only 64 KiB.
     return sa.Table(
         name,

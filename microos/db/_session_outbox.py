@@ -92,8 +92,9 @@ class Outbox:
         """Add an event to a transaction, so that it is published if and only if you commit.
 
         Like `session.execute`, this method must be awaited if the session is asynchronous, and it
-        raises SQLAlchemy's exceptions if the database fails. It flushes the session first. It
-        doesn't contact the cluster, so it also works while the event log is unavailable.
+        raises SQLAlchemy's exceptions if the database fails. It flushes the session first, so
+        a new SQLModel instance is published with its generated primary key. It doesn't contact the
+        cluster, so it also works while the event log is unavailable.
 
         Args:
             session: A `Session`, `AsyncSession`, `Connection` or `AsyncConnection`, including
@@ -121,16 +122,19 @@ class Outbox:
         found = handle_of(topic)
         found = found if isinstance(found, Topic) else self._events.topic(topic)
         id = self._entropy(16).hex()
-        record = found._outbox_record(value, key, id, metadata or {}, content_type)
-        row = {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+
+        def make_row() -> dict[str, Any]:
+            record = found._outbox_record(value, key, id, metadata or {}, content_type)
+            return {"id": id, "topic": _topic_hash(record.topic), "record": encode(record)}
+
         if not iscoroutinefunction(session.commit):
-            return self._insert(session, row)
+            return self._insert(session, make_row)
         if callable(session):  # An `async_scoped_session` doesn't forward `run_sync`.
             session = session()
-        inserted: Awaitable[str] = session.run_sync(self._insert, row)
+        inserted: Awaitable[str] = session.run_sync(self._insert, make_row)
         return inserted
 
-    def _insert(self, session: Any, row: dict[str, Any]) -> str:
+    def _insert(self, session: Any, make_row: Callable[[], dict[str, Any]]) -> str:
         connection = session
         if hasattr(session, "flush"):
             session.flush()
@@ -147,6 +151,7 @@ class Outbox:
                 "where the relay wouldn't find the event; define the table in a MetaData whose "
                 "schema isn't translated"
             )
+        row = make_row()  # After the flush, a mapped value has its generated columns.
         connection.execute(self._statement, row)
         return str(row["id"])
 

@@ -192,6 +192,36 @@ def test_async_sessions_and_their_urls_work(engine: sa.Engine) -> None:
     asyncio.run(main())
 
 
+class Receipt(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+
+
+def test_a_new_model_is_published_with_its_generated_key(engine: sa.Engine) -> None:
+    Receipt.metadata.create_all(engine)
+
+    async def main() -> None:
+        own = create_async_engine(
+            engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool
+        )
+        async with open_node() as node:
+            outbox = await node.db.outbox(engine, OUTBOX)
+            with orm.Session(engine) as session, session.begin():
+                session.add(receipt := Receipt())
+                outbox.publish(session, "paid", receipt)
+            async with AsyncSession(own) as other, other.begin():
+                other.add(receipt := Receipt())
+                await outbox.publish(other, "paid", receipt)
+
+            assert [value["id"] for value in await published(node, engine)] == [1, 2]
+
+    asyncio.run(main())
+
+
+def test_a_declarative_base_is_not_mistaken_for_its_metadata() -> None:
+    with pytest.raises(TypeError, match=r"such as Base\.metadata"):
+        outbox_table(Base)  # type: ignore[arg-type]
+
+
 @on_servers
 def test_an_open_transaction_neither_blocks_later_events_nor_loses_its_own(
     engine: sa.Engine,
