@@ -114,11 +114,20 @@ _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
 _TaskQuota = Annotated[int, Meta(ge=limits.KIB, le=limits.TASK_QUOTA_MAX)]
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]
 _EntrySize = Annotated[int, Meta(ge=limits.COMMAND_MAX, le=1024 * limits.MIB)]
-_Url = Annotated[str, URL, Meta(pattern="^(https?://.+)?$")]
+_Url = Annotated[
+    str, URL, Meta(pattern="^(https?://.+)?$", description="that starts with http:// or https://")
+]
 _Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Secret = Annotated[str | None, SECRET]
 _Password = Annotated[str, SECRET]
-_Backend = Annotated[str, SECRET, Meta(pattern="^((redis|valkey|kafka)s?://.+)?$")]
+_Backend = Annotated[
+    str,
+    SECRET,
+    Meta(
+        pattern="^((redis|valkey|kafka)s?://.+)?$",
+        description="that starts with kafka://, redis:// or valkey://, or their TLS variants",
+    ),
+]
 _KvBackend = Annotated[str, SECRET]
 _KvBackends = Annotated[tuple[str, ...], SECRET]
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]

@@ -188,7 +188,7 @@ def describe_type(kind: Any) -> str:
     """Describe the values that a field accepts, such as "an integer >= 0"."""
     if get_origin(kind) is Annotated:
         inner, *metas = get_args(kind)
-        ranges = [text for meta in metas if (text := _describe_range(meta))]
+        ranges = [text for meta in metas if (text := meta.description or _describe_range(meta))]
         return " ".join([describe_type(inner), *ranges])
     if get_origin(kind) is Literal:
         return f"one of {', '.join(get_args(kind))}"
