@@ -82,7 +82,7 @@ class Scheduler(Clock, Protocol):
         """Call `function` at the end of this event loop iteration."""
 
     def call_threadsafe(self, function: Callable[[], object]) -> None:
-        """Like `call_soon`, but for use from the node's thread."""
+        """Like `call_soon`, but for the node's thread. A `ForeignScheduler` accepts any thread."""
 
     def call_in_node(self, function: Callable[[], object]) -> None:
         """Schedule `function` in the node's thread, without waiting for it."""

@@ -30,6 +30,8 @@ class Activity:
     def __init__(self) -> None:
         self.was_interrupted = False
         """Whether the application cancelled the tracked code, as `asyncio.run` does on exit."""
+        self.has_left_thread = False
+        """Whether any code was passed to another thread."""
         self._running: dict[object, None] = {}
         self._ended = trio.lowlevel.ParkingLot()
         self._token: Token[Activity | None]
@@ -50,7 +52,7 @@ class Activity:
 
     def submit(self, job: object) -> None:
         """Record that a function is about to be passed to another thread."""
-        self._running[job] = None
+        self._running[job], self.has_left_thread = None, True
 
     def end(self, job: object) -> None:
         """Record that a function has ended or will never start. Idempotent."""

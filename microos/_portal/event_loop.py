@@ -65,10 +65,21 @@ class LoopMailbox:
         self._is_woken = False
 
     def post(self, function: Callable[[], object]) -> None:
-        """Schedule a function, which must not raise. Call this method from the node's thread."""
+        """Schedule a function, which must not raise. Thread-safe."""
         self._waiting.append(function)
         if not self._is_woken:
             self._is_woken = True
+            self._wake(self._run_waiting)
+
+    async def post_batched(self, function: Callable[[], object]) -> None:
+        """Like `post`, but let the node's other runnable tasks add to the batch first.
+
+        A wakeup releases the GIL, so the event loop would otherwise take each function on its own.
+        """
+        self._waiting.append(function)
+        if not self._is_woken:
+            self._is_woken = True
+            await trio.lowlevel.cancel_shielded_checkpoint()
             self._wake(self._run_waiting)
 
     def _run_waiting(self) -> None:
@@ -226,7 +237,10 @@ class AsyncioFrontEnd(FrontEnd):
         async def run(*arguments: Any) -> Any:
             wrapped = [self.wrap(a) if isinstance(a, Handle) else a for a in arguments]
             call = _AsyncioCall(self.loop, partial(function, *wrapped), self._portal)
-            self._mailbox.post(call.start)
+            if current_activity.get() is None:
+                self._mailbox.post(call.start)
+            else:  # Work under a lease, such as durable events, favors throughput over latency.
+                await self._mailbox.post_batched(call.start)
             try:
                 await call.ended.wait()
             except trio.Cancelled:

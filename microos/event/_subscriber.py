@@ -27,10 +27,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 import trio
@@ -38,6 +37,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.codec import encode
+from microos._base.task_pool import TaskPool
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import NO_METADATA, IncomingCall
 from microos._cluster.consensus.session import NodeSession
@@ -327,7 +327,7 @@ class GroupConsumer:
         """
         self._leases = kernel.shutdown.leases
         self._attempts: dict[int, trio.CancelScope] = {}
-        """The attempts in progress, by event position."""
+        """The timeouts of the attempts in progress, by event position."""
         self._interventions: dict[int, Intervention] = {}
         self._failures: dict[int, dict[int, FailedAttempt]] = {}
         """The errors to report with the next commit, by partition and position."""
@@ -379,12 +379,12 @@ class GroupConsumer:
 
     def stop(self) -> None:
         """Stop starting handlers, and release each partition as soon as it is idle."""
-        for position, scope in self._attempts.items():
+        for position in list(self._attempts):
             # This races with the handler's `on_start`, which removes the same position. `remove` is
             # atomic, so exactly one side succeeds.
             with suppress(KeyError):
                 self._queued.remove(position)
-                scope.cancel()
+                self._attempts.pop(position).cancel()
         self.notify()
 
     async def _consume(self, session: NodeSession) -> None:
@@ -411,9 +411,10 @@ class GroupConsumer:
                 self.session = session
                 self.has_joined.set()
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._read, core, session, nursery)
+                    workers = worker_pool(nursery)
+                    nursery.start_soon(self._read, core, session, workers)
                     nursery.start_soon(self._commit_offsets, core, session)
-                    await self._work(core, session, nursery)
+                    await self._work(core, session, workers)
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
@@ -471,14 +472,14 @@ class GroupConsumer:
             after = page.position
         self._kernel.runtime.observe("event", GroupCreated(self.declared.group, backlog))
 
-    async def _work(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
+    async def _work(self, core: ConsumerCore, session: NodeSession, workers: TaskPool) -> None:
         """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
             self._changed = trio.Event()
             if has_changed := not self._is_assigned:
                 self._is_assigned = True
                 await self._assign(core, session)
-            self._dispatch(core, session, nursery, self._interventions if has_changed else None)
+            self._dispatch(core, session, workers, self._interventions if has_changed else None)
             with self._clock.timeout_at(core.deadline):
                 await self._changed.wait()
 
@@ -486,18 +487,16 @@ class GroupConsumer:
         self,
         core: ConsumerCore,
         session: NodeSession,
-        nursery: trio.Nursery,
+        workers: TaskPool,
         interventions: dict[int, Intervention] | None = None,
     ) -> None:
-        """Start a task for every event that the core is ready to deliver."""
+        """Start a job for every event that the core is ready to deliver."""
         if self._leases.stopping.is_reached or self._has_stalled:
             core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.
         for item in [] if session.lost else core.take(self._clock.now(), interventions):
-            # Start from an empty context, so that the new task doesn't inherit the previous
-            # handler's context variables.
-            Context().run(nursery.start_soon, self._process, core, session, nursery, item)
+            workers.start(self._process, core, session, workers, item)
         if core.waits_for_read:
             self._reading.cancel()
             self._has_room.set()
@@ -559,7 +558,7 @@ class GroupConsumer:
                 # This is repeated after every commit, and so whenever a handler has finished.
                 core.revoke(number, may_stall=must_leave or not self._runs_long)
 
-    async def _read(self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery) -> None:
+    async def _read(self, core: ConsumerCore, session: NodeSession, workers: TaskPool) -> None:
         give_up_at = inf
         while True:
             self._has_room = trio.Event()
@@ -591,7 +590,7 @@ class GroupConsumer:
                 for stored in page.events:
                     core.offer(stored)
                 core.read_until(page.position)
-                self._dispatch(core, session, nursery)
+                self._dispatch(core, session, workers)
                 await trio.lowlevel.checkpoint()  # Let the handlers start before the next read.
 
     async def _commit_offsets(self, core: ConsumerCore, session: NodeSession) -> None:
@@ -628,12 +627,13 @@ class GroupConsumer:
 
     async def _process(
         self,
+        _: trio.CancelScope,
         core: ConsumerCore,
         session: NodeSession,
-        nursery: trio.Nursery,
+        workers: TaskPool,
         item: EventDelivery | DeadLetter,
     ) -> None:
-        wanted = self._interventions.get(item.stored.position)
+        wanted, activity = self._interventions.get(item.stored.position), Activity()
         if wanted is not None and wanted.action != "retry" and isinstance(item, EventDelivery):
             reason = wanted.error or "an operator skipped the event"
             item = DeadLetter(item.stored, item.attempt - 1, reason)
@@ -645,11 +645,11 @@ class GroupConsumer:
         elif awaits_token(self._kernel.access):
             core.not_started(item.stored, self._clock.now())
             self._changed.set()  # The redelivery deadline has changed.
-        # The session ended or shutdown began after this task was spawned.
+        # The session ended or shutdown began after this job was queued.
         elif session.lost or self._leases.stopping.is_reached:
             core.not_started(item.stored, self._clock.now())
         else:
-            error = await self._attempt(item, session)
+            error = await self._attempt(item, session, activity)
             is_queued = item.stored.position in self._queued
             self._queued.discard(item.stored.position)
             if error is None:
@@ -662,23 +662,26 @@ class GroupConsumer:
                 core.failed(item.stored, reason, now, permanent=self._is_permanent(error))
                 self._record_failure(item.stored, reason)
                 self._changed.set()  # The redelivery deadline may have changed.
-        self._dispatch(core, session, nursery)
+        # This worker goes straight on to the next event. If all workers instead freed their objects
+        # in one loop iteration and allocated in the next, they would keep triggering the garbage
+        # collector. However, a handler that never blocks must not starve the node.
+        if not activity.has_left_thread:
+            await trio.lowlevel.checkpoint()
+        self._dispatch(core, session, workers)
 
     def _is_permanent(self, error: MicroosError) -> bool:
         """Return whether retrying is pointless, because the value has the wrong type."""
         is_own = error.facts.get("endpoint") == self.declared.name
         return is_own and isinstance(error, RejectedError)
 
-    async def _attempt(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
+    async def _attempt(
+        self, delivery: EventDelivery, session: NodeSession, activity: Activity
+    ) -> MicroosError | None:
         """Run `_handle` and, if it fails, wait until the handler has fully exited."""
-        position, activity = delivery.stored.position, Activity()
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
         try:
-            error: MicroosError | None = None
-            with activity, trio.CancelScope() as self._attempts[position]:
+            with activity:
                 error = await self._handle(delivery, session)
-            if self._attempts[position].cancelled_caught:
-                error = UnavailableError("the node stopped before the handler started")
             if error is not None:
                 # Wait for the handler to exit, so that it can't run concurrently with a retry on
                 # this node or on the partition's next owner.
@@ -692,7 +695,7 @@ class GroupConsumer:
             return error
         finally:
             self._leases.drop(activity)
-            del self._attempts[position]
+            self._attempts.pop(delivery.stored.position, None)
 
     async def _handle(self, delivery: EventDelivery, session: NodeSession) -> MicroosError | None:
         """Run the handler, and return its error, or None if it succeeded."""
@@ -721,9 +724,11 @@ class GroupConsumer:
                 span_fields=self._span_fields(record, delivery),
             )
             self._queued.add(stored.position)
-            with self._clock.timeout_at(deadline):
+            with self._clock.timeout_at(deadline) as self._attempts[stored.position]:
                 await self._call(incoming, stored.position)
                 return None
+            if stored.position not in self._attempts:
+                return UnavailableError("the node stopped before the handler started")
             if stored.position in self._queued:
                 raise UnavailableError(
                     f"{name} timed out before it could start (not counted as a delivery attempt); "
@@ -804,6 +809,15 @@ class GroupConsumer:
     def _report_failure(self, topic: str, reason: str) -> None:
         diagnostic = MessageFailed(self.declared.name, topic, reason)
         self._kernel.runtime.observe("messages", diagnostic)
+
+
+def worker_pool(nursery: trio.Nursery) -> TaskPool:
+    """Return a pool for `GroupConsumer._process`, whose exceptions are bugs and must propagate."""
+
+    def propagate(error: Exception) -> NoReturn:
+        raise error
+
+    return TaskPool(nursery, propagate)
 
 
 def shorten_error(error: str) -> str:

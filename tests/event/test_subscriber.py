@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 
 import microos
 from microos import Event, Service, Settings
+from microos._base import limits
 from microos._base.backoff import Backoff
 from microos.errors import UnavailableError
 from microos.event import _consumer as consumer
@@ -47,6 +49,30 @@ def test_consumer_takes_over_partitions_after_its_store_has_failed() -> None:
         await cluster.wait_until(lambda: len(handled) == 50, 60.0)
 
     run_cluster(scenario, 3, services=lambda _: [mailer])
+
+
+@pytest.mark.sim
+def test_backlog_neither_starves_the_node_nor_leaks_context_between_events() -> None:
+    previous, has_started = ContextVar[int | None]("previous", default=None), trio.Event()
+    inherited: list[int | None] = []
+    mailer = Service("mailer")
+
+    @mailer.on("order.*", group="mailer", durable=True)
+    async def mail(value: int) -> None:
+        inherited.append(previous.get())
+        previous.set(value)
+        has_started.set()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster[0].event.topic("order.placed", int).publish_many, range(500))
+            await has_started.wait()
+            assert len(inherited) <= 2 * limits.EVENTS_RUNNING
+        await cluster.wait_until(lambda: len(inherited) == 500, 60.0)
+        assert set(inherited) == {None}
+
+    run_cluster(scenario, 1, services=lambda _: [mailer])
 
 
 @pytest.mark.sim

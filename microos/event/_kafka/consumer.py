@@ -33,6 +33,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.task_pool import TaskPool
 from microos._base.types import SessionId
 from microos._cluster.consensus.session import NodeSession
 from microos.errors import MicroosError, UnavailableError
@@ -67,6 +68,7 @@ from microos.event._subscriber import (
     TIMEOUT,
     GroupConsumer,
     shorten_error,
+    worker_pool,
 )
 from microos.event._topic import is_broker_topic, require_read
 
@@ -155,10 +157,11 @@ class KafkaConsumer(GroupConsumer):
         try:
             async with trio.open_nursery() as nursery:
                 session.on_lost(nursery.cancel_scope.cancel)
-                member = _Membership(self, core, session, nursery, has_stopped, group.since)
+                workers = worker_pool(nursery)
+                member = _Membership(self, core, session, workers, has_stopped, group.since)
                 nursery.start_soon(self._discover, member)
                 nursery.start_soon(self._report)
-                nursery.start_soon(self._wake, core, session, nursery)
+                nursery.start_soon(self._wake, core, session, workers)
                 poller = _Poller(self.cluster, member, self._subscriber.value_type)
                 poller.start(declared.group, self._subscriber.timeout)
                 await poller.has_exited.wait()
@@ -173,7 +176,7 @@ class KafkaConsumer(GroupConsumer):
             raise poller.error
 
     async def _wake(
-        self, core: PushedConsumerCore, session: NodeSession, nursery: trio.Nursery
+        self, core: PushedConsumerCore, session: NodeSession, workers: TaskPool
     ) -> None:
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
@@ -183,7 +186,7 @@ class KafkaConsumer(GroupConsumer):
                 failures = self._groups.machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
-            self._dispatch(core, session, nursery, self._interventions if has_changed else None)
+            self._dispatch(core, session, workers, self._interventions if has_changed else None)
             with self._clock.timeout_at(min(core.deadline, session.deadline)):
                 await self._changed.wait()
 
@@ -267,7 +270,7 @@ class _Membership:
         consumer: KafkaConsumer,
         core: PushedConsumerCore,
         session: NodeSession,
-        nursery: trio.Nursery,
+        workers: TaskPool,
         has_stopped: trio.Event,
         since: float,
     ) -> None:
@@ -275,7 +278,7 @@ class _Membership:
         self._clock = consumer._clock
         self._core = core
         self._session = session
-        self._dispatch = partial(consumer._dispatch, core, session, nursery)
+        self._dispatch = partial(consumer._dispatch, core, session, workers)
         self._has_stopped = has_stopped
         self.since = since
         """The Unix time at which the group starts in a partition without a committed offset."""

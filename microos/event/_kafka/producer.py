@@ -2,7 +2,7 @@
 
     caller's loop ─ produce ─▶ librdkafka's queue ─▶ broker
           ▲                                            │ delivery reports
-          └── node's thread ◀──── polling thread ◀─────┘ (one wakeup per batch)
+          └────────────────────── polling thread ◀─────┘ (one wakeup per batch)
 
 A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain
 unless the broker rejected it. During an outage, `publish` therefore fails before queueing.
@@ -23,7 +23,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.kafka_url import LEGAL_TOPIC
-from microos._base.scheduler import Scheduler, Waiter
+from microos._base.scheduler import Scheduler, TrioScheduler, Waiter
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -75,8 +75,8 @@ class KafkaProducer:
         self._is_down = False
         self._outage: tuple[float, str] = -inf, ""
         """Until when callers fail without another probe, and the error of the last one."""
-        self._reports: list[tuple[_Deliveries, int, KafkaError | None, Any]] = []
-        """The delivery reports that the polling thread has yet to pass on."""
+        self._finished: dict[Scheduler, list[Waiter[None]]] = {}
+        """The callers that the polling thread has yet to wake, by event loop."""
 
     def close(self) -> None:
         """Make the polling thread exit, which disconnects."""
@@ -177,7 +177,15 @@ class KafkaProducer:
         return producer
 
     def _on_delivery(self, deliveries: _Deliveries, index: int, error: Any, message: Any) -> None:
-        self._reports.append((deliveries, index, error, message))
+        if error is None:
+            topic = message.topic().removeprefix(self._cluster.url.prefix)
+            base = base_position(topic, message.partition())
+            deliveries.positions[index] = base + (message.offset() or 0)
+        elif deliveries.error is None or error.code() < 0:  # A local error is uncertain.
+            deliveries.error = error
+        deliveries.missing -= 1
+        if not deliveries.missing:
+            self._finished.setdefault(deliveries.scheduler, []).append(deliveries.done)
 
     def _poll(self, producer: Producer, token: trio.lowlevel.TrioToken) -> None:
         with suppress(trio.RunFinishedError):
@@ -186,21 +194,16 @@ class KafkaProducer:
                     producer.poll(1.0)
                 except (KafkaException, SystemError):  # The error is fatal to this producer.
                     self.close()
-                if self._reports:
-                    reports, self._reports = self._reports, []
-                    token.run_sync_soon(self._report, reports)
+                while self._finished:
+                    scheduler, waiters = self._finished.popitem()
+                    is_trio = isinstance(scheduler, TrioScheduler)
+                    post = token.run_sync_soon if is_trio else scheduler.call_threadsafe
+                    post(partial(_settle_all, waiters))
 
-    def _report(self, reports: list[tuple[_Deliveries, int, KafkaError | None, Any]]) -> None:
-        start = len(self._cluster.url.prefix)
-        for deliveries, index, error, message in reports:
-            if error is None:
-                base = base_position(message.topic()[start:], message.partition())
-                deliveries.positions[index] = base + (message.offset() or 0)
-            elif deliveries.error is None or error.code() < 0:  # A local error is uncertain.
-                deliveries.error = error
-            deliveries.missing -= 1
-            if not deliveries.missing:
-                deliveries.scheduler.call_threadsafe(partial(deliveries.done.settle, None))
+
+def _settle_all(waiters: list[Waiter[None]]) -> None:
+    for waiter in waiters:
+        waiter.settle(None)
 
 
 def _uncertain(detail: str, reason: str) -> UncertainError:

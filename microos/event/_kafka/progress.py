@@ -95,6 +95,7 @@ class PushedConsumerCore(ConsumerCore):
     """
 
     _partition_count = 1 << 32
+    waits_for_read = False
 
     def push(self, number: int, events: Sequence[StoredEvent], until: int) -> None:
         """Accept all of a partition's events up to a position."""
