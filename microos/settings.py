@@ -1350,9 +1350,14 @@ def _validate_backend(url: str) -> Iterator[str]:
             yield missing_extra("event.backend: Kafka", "kafka")
         return
     try:
-        _ = urlsplit(url).port
+        parts = urlsplit(url)
+        _ = parts.port
     except ValueError:  # The exception's message may contain part of the password.
         yield "event.backend: expected a URL such as redis://HOST:PORT/0, got an invalid port"
+    else:
+        # A password that ends the authority early would leave localhost as the host.
+        if "@" in url and "@" not in parts.netloc:
+            yield "event.backend: percent-encode the special characters in the URL's password"
     if find_spec("redis") is None:
         yield missing_extra("event.backend: Redis", "redis")
 

@@ -192,7 +192,9 @@ class BucketEngine:
     def _expire(self, job: _Job, wait: float) -> None:
         if job.is_abandoned or job.waiter.is_settled:
             return
-        text = f"bucket {job.request.bucket!r}: {self._setting} didn't respond within {wait:g} s"
+        text = f"{self._setting} didn't respond within {wait:.3g} s"
+        if job.request.bucket:
+            text = f"bucket {job.request.bucket!r}: {text}"
         error: MicroosError = UnavailableError(f"{text}; check the server, or allow more time")
         if not job.abandon() and isinstance(job.request, EngineWrite):
             error = UncertainError(f"{text}; the write may still be applied, so read the key")

@@ -149,13 +149,25 @@ class BucketEngines:
             )
         return EngineBucket(options, self, engine, durable=durable, evict=evict)
 
-    async def find_buckets(self, wait: float) -> list[str]:
-        """Return the names of the non-empty external buckets that the current actor may read."""
+    async def find_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
+        """Return the names of the non-empty external buckets that the current actor may read.
+
+        Args:
+            problems: If given, skip each engine that fails, and append its error to this list. Each
+                engine then gets a share of `wait`, so that a hung one leaves time for the others.
+        """
         request = EngineScan("", False, b"", b"", limits.KV_ENGINE_RELAYED_PAGE)
         found: list[str] = []
-        for engine in dict.fromkeys(engine for _, engine in self._routes):
-            if engine is not None:
-                keys = _checked(await engine.run(None, request, wait))
+        engines = dict.fromkeys(engine for _, engine in self._routes if engine is not None)
+        for engine in engines:
+            share = wait if problems is None else wait / (len(engines) + 1)
+            try:
+                keys = _checked(await engine.run(None, request, share))
+            except MicroosError as error:
+                if problems is None:
+                    raise
+                problems.append(str(error))
+            else:
                 names = [key.decode(errors="replace") for key in keys]
                 found += [name for name in names if self.engine_of(name) is engine]
         return [name for name in found if is_visible(self.kernel.access, name)]

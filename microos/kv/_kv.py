@@ -327,13 +327,16 @@ class Kv(Handle):
         Raises:
             NoQuorumError: If too few replicas responded in time.
         """
-        deadline = self._driver.deadline_after(self._resolve_timeout(timeout))
+        return await self._list_buckets(self._resolve_timeout(timeout))
+
+    async def _list_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
+        deadline = self._driver.deadline_after(wait)
         found = await find_buckets(self._driver, self._kernel.access, deadline)
         durable: Iterable[str] = self._durable.declared.names
         if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
             durable = (await self._durable.usage(deadline)).buckets
         if self._engines is not None:
-            found += await self._engines.find_buckets(self._resolve_timeout(timeout))
+            found += await self._engines.find_buckets(wait, problems)
         return sorted({*found, *self._visible(durable)})[:BUCKETS_MAX]
 
     def _visible(self, buckets: Iterable[str]) -> tuple[str, ...]:

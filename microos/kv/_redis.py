@@ -111,7 +111,9 @@ class RedisBackend(BucketBackend):
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
-        if not all(map(_OPTIONS.fullmatch, query)):
+        # A `#` or `?` in the password would end the authority, and leave localhost as the host.
+        is_truncated = "@" in url and "@" not in parts.netloc
+        if is_truncated or not all(map(_OPTIONS.fullmatch, query)):
             raise ValueError
         options: Any = parse_url(re.sub("^valkey", "redis", url))  # type: ignore[no-untyped-call]
         durable = options.pop("durable", "false")

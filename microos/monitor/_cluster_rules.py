@@ -194,8 +194,8 @@ def _check_engines(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report nodes that store data in different kinds of engine, and so miss each other's writes.
 
-    Addresses aren't compared, because one server can have many. Untrusted clients may reach an
-    engine through a member.
+    Addresses and TLS aren't compared, because one server can have many listeners. Untrusted clients
+    may reach an engine through a member.
     """
     users: dict[str, list[str]] = {}
     for node in snapshot.nodes:
@@ -205,6 +205,8 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 for setting, url, *_ in node.symptoms.engines
                 if setting.startswith(("event.", "kv."))
             }
+            if any(each.startswith("`kv.") for each in used):
+                used |= {f"`kv.backends[{p!r}]` is cluster" for p in node.symptoms.embedded_buckets}
             choice = " and ".join(sorted(used)) or "no backend is set"
             users.setdefault(choice, []).append(node.name)
     if len(users) > 1:
@@ -223,6 +225,20 @@ def _engine_kind(url: str) -> str:
     """Return the protocol that a URL names, regardless of TLS and of Valkey's own schemes."""
     scheme = url.partition(":")[0]
     return "redis" if scheme.startswith(("redis", "valkey")) else scheme.removesuffix("s")
+
+
+def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for name in snapshot.unmoved_buckets:
+        yield Finding(
+            "unmoved_bucket",
+            "critical",
+            "cluster",
+            name,
+            f"the durable bucket {name} has keys in the cluster that applications can't see, "
+            "because the settings assign it to an external engine",
+            f"run `microos kv move {name} engine`, or keep the bucket in the cluster with "
+            "`kv.backends`",
+        )
 
 
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -492,6 +508,7 @@ NODE_RULES = (
     _check_memory,
     _check_engines,
     _check_backends,
+    _check_unmoved_buckets,
 )
 RISK_RULES = (
     _check_data_loss,

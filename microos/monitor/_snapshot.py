@@ -129,6 +129,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     changing: frozenset[str] = frozenset()
     """The names of the nodes that are starting or stopping, or did so within `STARTUP_GRACE`."""
     durable: DurableUsage = DurableUsage()
+    unmoved_buckets: tuple[str, ...] = ()
+    """The buckets in `durable` that this node's settings assign to an external engine."""
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
     reachability: dict[str, ReachabilityReport] = {}
@@ -213,7 +215,8 @@ async def take_snapshot(
 
     async def read_durable() -> None:
         if kernel.log.has_leader:
-            fields["durable"] = await node.kv.durable_usage(timeout=timeout)
+            usage = fields["durable"] = await node.kv.durable_usage(timeout=timeout)
+            fields["unmoved_buckets"] = tuple(filter(node.kv._is_external, usage.buckets))
 
     async def read_checks() -> None:
         fields["checks"] = tuple((await node.monitor._failing_checks(timeout)).checks)

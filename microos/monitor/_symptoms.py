@@ -70,6 +70,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Seconds for which the current write has been running."""
     engines: Annotated[tuple[tuple[str, str, str, _Age], ...], _Bounded] = ()
     """The setting and URL of each external engine, its problem, if any, and the problem's age."""
+    embedded_buckets: Annotated[tuple[str, ...], _Bounded] = ()
+    """The patterns with which `kv.backends` exempts buckets from an external engine."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -79,6 +81,7 @@ def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> 
     """Return this node's symptoms, without any I/O."""
     clock, group = kernel.runtime.clock, kernel.log.group
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
+    routes = (item.partition("=") for item in kernel.settings.kv.backends)
     store_memory = 0.0
     if kernel.settings.ring.participate:
         with suppress(NoQuorumError):  # The node hasn't started yet.
@@ -92,6 +95,7 @@ def collect_symptoms(kernel: Kernel, router: Router, kv: "Callable[[], Kv]") -> 
         store_memory,
         *((0.0, 0.0) if group is None else group.disk_latency),
         tuple(kernel.engines.report())[:ITEMS_MAX],
+        tuple(pattern for pattern, _, url in routes if url == "cluster")[:ITEMS_MAX],
     )
 
 

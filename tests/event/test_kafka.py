@@ -358,6 +358,7 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ledger.publish, client)
             await ledger.progress()
+            groups = len(await member.event.groups())  # This caches the groups' coordinator.
             kafka_server.stop()
             try:
                 await client.event.topic("entry.made", int).publish(-1, key="late", delay=0.001)
@@ -371,6 +372,7 @@ async def test_nothing_is_lost_when_the_broker_is_killed(
             nursery.cancel_scope.cancel()
         await until(lambda: ledger.acknowledged <= set(ledger.numbers()))
         await until(is_reported, member, False)
+        assert len(await member.event.groups()) == groups
     assert ledger.overlaps == []
     for numbers in ledger.handled.values():
         assert list(dict.fromkeys(numbers)) == sorted(set(numbers))

@@ -628,6 +628,8 @@ async def test_node_is_not_ready_before_its_subscribers_have_joined(
 def test_backend_settings_are_validated(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SettingsError, match="expected a string that starts with kafka://"):
         Settings.local(event={"backend": "http://me:hunter2@host"})
+    with pytest.raises(SettingsError, match="percent-encode"):
+        Settings.local(event={"backend": "redis://:#hunter2@host"}).validate()
     settings = Settings.local(event={"backend": "redis://me:hunter2@host:port"})
     monkeypatch.setitem(sys.modules, "redis", None)
     with pytest.raises(SettingsError) as raised:

@@ -270,6 +270,8 @@ async def test_an_unusable_backend_fails_at_startup(
     assert "the server rejected" in await failure(redis_url.replace("/0", "/99"))
     assert "invalid URL" in await failure(f"{redis_url}?retry_on_timeout=hunter2")
     assert "invalid URL" in await failure("redis://:hunter2@host:port")
+    assert "invalid URL" in await failure("redis://:#hunter2@host")
+    assert "invalid URL" in await failure("redis://:?hunter2@host")
     assert "invalid URL" in await failure("memcached://ann:hunter2@host")
     assert "only an untrusted client" in await failure("member")
     assert "to map a name pattern to" in await failure("mongodb://:hunter2@host")
@@ -564,6 +566,33 @@ async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
         await move.move_batch()
 
         assert (move.outcomes, await source.get("ann")) == ({"conflict": 1}, 2)
+
+
+async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(redis_url: str) -> None:
+    async def unmoved() -> list[str]:
+        findings = await node.monitor.findings(probe=True, timeout=PATIENCE)
+        return [each.subject for each in findings if each.check == "unmoved_bucket"]
+
+    async with opened({"backends": {"stock": private(redis_url)}}) as node:
+        await node.kv._ends_of_move("stock", False, True)[1].put("book", 1)
+        await node.kv.bucket("embedded", durable=True).put("book", 1)
+        assert await unmoved() == ["stock"]
+        await admin(node, "kv.move", bucket="stock", destination="engine")
+        assert await unmoved() == []
+
+
+async def test_the_console_lists_the_other_buckets_while_an_engine_is_down(redis_url: str) -> None:
+    with running_cache("memcached") as server:
+        backends = {"pages": server.url, "carts": private(redis_url)}
+        async with opened({"backends": backends}) as node:
+            for name in ("pages", "carts", "stock"):
+                await node.kv.bucket(name).put("key", 1)
+            server.stop()
+            summary = await admin(node, "kv.summary")
+            assert [each.name for each in summary.buckets] == ["carts", "stock"]
+            assert len(summary.problems) == 1
+            with pytest.raises(UnavailableError):
+                await node.kv.buckets()
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

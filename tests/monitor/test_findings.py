@@ -128,6 +128,19 @@ DAMAGES: dict[str, Problem] = {
 }
 
 
+def test_backends_are_compared_by_where_they_store_each_bucket() -> None:
+    def checks(url: str, *embedded: str) -> list[str]:
+        seen = HEALTHY
+        for node in seen.nodes:
+            used, exempt = (url, embedded) if node.name == "a" else ("redis://one", ())
+            symptoms = Symptoms(engines=(("kv.backend", used, "", 0.0),), embedded_buckets=exempt)
+            seen = changed(node.name, symptoms=symptoms)(seen)
+        return [each.check for each in diagnose(seen)]
+
+    assert checks("valkeys://two") == []
+    assert checks("memcached://one") == checks("redis://one", "stock") == ["backend_mismatch"]
+
+
 @given(st.sets(st.sampled_from(sorted(DAMAGES))))
 def test_each_problem_is_found_and_critical_ones_come_first(damages: set[str]) -> None:
     seen = HEALTHY

@@ -35,7 +35,7 @@ async def backup(
 
     The command writes a consistent snapshot to FILE, containing the config and its history, the
     accounts, the policy and the durable buckets. The backup is encrypted if the cluster has a
-    secret. Locks and in-memory buckets aren't included.
+    secret. Locks, in-memory buckets, databases and data on external engines aren't included.
 
     Args:
         events: Include durable events.

@@ -321,6 +321,8 @@ class StoreSummary(CallRates):
     memory_bytes: int
     memory_limit_bytes: int
     buckets: list[BucketSummary]
+    problems: list[str]
+    """The errors of the external engines whose buckets are missing from `buckets`."""
 
 
 @view("kv.summary", "GET /store", scope="microos:kv:read", resource="kv.list")
@@ -330,7 +332,8 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
     alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
     names = {member.node_id: member.name for member in node.members()}
     down = {owner.node_id for owner in node.kv._ring().holdings} - alive
-    buckets = await node.kv.buckets(timeout=caller.timeout)
+    problems: list[str] = []
+    buckets = await node.kv._list_buckets(caller.timeout, problems)
     return StoreSummary(
         *rates_of(cluster.traffic.kinds["kv"]),
         slots=limits.RING_SLOTS,
@@ -340,6 +343,7 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
         memory_bytes=store.bytes_kept,
         memory_limit_bytes=store.bytes_max,
         buckets=[BucketSummary(name, node.kv.is_durable(name)) for name in buckets],
+        problems=problems,
     )
 
 

@@ -94,6 +94,7 @@ class KafkaCluster:
         self.name = name
         self._limiter = trio.CapacityLimiter(THREADS)
         self._last_error: KafkaError | None = None
+        self._group_admin: AdminClient | None = None
 
     @cached_property
     def _admin(self) -> AdminClient:
@@ -109,8 +110,26 @@ class KafkaCluster:
             problem = self.describe(error.args[0])
             raise SettingsError([f"event.backend: {problem}; correct the URL"]) from None
 
+    @contextmanager
+    def _asking_coordinator(self) -> Iterator[AdminClient]:
+        """Provide the client for requests about a group, and replace it if they time out.
+
+        A client caches each group's coordinator, and keeps waiting for the old connection after
+        that broker has restarted (librdkafka 2.16).
+        """
+        options: dict[str, Any] = self.url.options
+        if (admin := self._group_admin) is None:
+            admin = self._group_admin = AdminClient(options)
+        try:
+            yield admin
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError._TIMED_OUT and self._group_admin is admin:
+                self._group_admin = None
+            raise
+
     def close(self) -> None:
         """Disconnect once the requests in progress have finished."""
+        self._group_admin = None
         vars(self).pop("_admin", None)
 
     async def run(self, function: Callable[..., R], *arguments: Any) -> R:
@@ -164,6 +183,7 @@ class KafkaCluster:
             ):
                 problem = f"{self.describe(error)}; check the credentials and TLS options"
                 raise SettingsError([f"event.backend: {problem}"])
+        self._group_admin = None  # Its coordinators won't survive the outage.
         raise UnavailableError(self.describe(self._last_error or KafkaError(KafkaError._TIMED_OUT)))
 
     # Topics.
@@ -227,15 +247,17 @@ class KafkaCluster:
     def committed(self, group: str) -> dict[Partition, TopicPartition]:
         """Return a group's committed offsets, with their metadata."""
         request = ConsumerGroupTopicPartitions(self.url.prefix + group)
-        futures = self._admin.list_consumer_group_offsets([request], request_timeout=TIMEOUT)
-        found = futures[request.group_id].result().topic_partitions
+        with self._asking_coordinator() as admin:
+            futures = admin.list_consumer_group_offsets([request], request_timeout=TIMEOUT)
+            found = futures[request.group_id].result().topic_partitions
         return {self.partition_of(each): each for each in found if each.offset >= 0}
 
     def delete_group(self, group: str) -> None:
         """Delete a group's offsets, if it has any."""
         name = self.url.prefix + group
         try:
-            self._admin.delete_consumer_groups([name], request_timeout=TIMEOUT)[name].result()
+            with self._asking_coordinator() as admin:
+                admin.delete_consumer_groups([name], request_timeout=TIMEOUT)[name].result()
         except KafkaException as error:
             if error.args[0].code() == KafkaError.NON_EMPTY_GROUP:
                 raise ConflictError(

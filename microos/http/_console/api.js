@@ -9,6 +9,7 @@ export class ApiError extends Error {
   constructor(status, body) {
     super(body?.error?.message || "This node is not responding.");
     this.status = status;
+    this.isFromNode = !!body?.error; // The node is running, but something that it needs may not be.
     this.kind = body?.error?.kind || "unavailable"; // unavailable | uncertain | rejected | remote
     this.type = body?.error?.type || "UnavailableError";
     this.details = body?.error?.details || [];

@@ -31,13 +31,14 @@ function describeMissing(missing) {
   return names.join(", ") + (others ? ` and ${others} more` : "");
 }
 
+const unavailable = (error) => `This ${error.isFromNode ? "data" : "node"} is unavailable`;
+
 // The line below the title, which says where the data came from and what is missing.
 function NodeResponses({ reply: { meta, error, retry }, missingNote = "Their data is missing" }) {
   const cluster = useCluster();
   let content;
   if (error && !meta) {
-    const summary =
-      error.kind === "rejected" ? "The request was rejected" : "This node is unavailable";
+    const summary = error.kind === "rejected" ? "The request was rejected" : unavailable(error);
     content = html`
       <b>${summary}</b>
       <span class="truncate mid">${error.message}</span>
@@ -55,8 +56,10 @@ function NodeResponses({ reply: { meta, error, retry }, missingNote = "Their dat
   } else if (error) {
     content = html`
       <${Ticks} nodes=${meta.nodes} stale />
-      <b>Connection lost</b>
-      <span class="truncate">Showing data from ${formatAge(meta.time)}.</span>
+      <b>${error.isFromNode ? "Update failed" : "Connection lost"}</b>
+      <span class="truncate">
+        Showing data from ${formatAge(meta.time)}. ${error.isFromNode && error.message}
+      </span>
     `;
   } else if (meta.replica) {
     const { index, lag } = meta.replica;
@@ -119,8 +122,13 @@ function LoadError({ error, retry }) {
       <${EmptyState} title="Access denied">${error.message}<//>
     `;
   }
+  if (error.isFromNode) {
+    return html`
+      <${EmptyState} title=${unavailable(error)} action=${button}>${error.message}<//>
+    `;
+  }
   return html`
-    <${EmptyState} title="This node is unavailable" action=${button}>
+    <${EmptyState} title=${unavailable(error)} action=${button}>
       Every node serves this console. Open it on another node, or check the process at this address.
       The rest of the cluster may still be running.
     <//>

@@ -179,7 +179,13 @@ function Bucket({ name, selectedKey }) {
 function BucketBrowser({ store }) {
   const [, selected, key] = useRoute().parts;
   const name = selected ?? store.buckets[0]?.name;
+  const warnings = store.problems.map(
+    (problem) => html`
+      <p class="note warn">Some buckets can't be listed: ${problem}</p>
+    `,
+  );
   if (!name) {
+    if (warnings.length) return warnings;
     const example = `microos kv put carts ann '["book"]' --ttl 3600`;
     return html`
       <${EmptyState} title="No buckets yet" example=${example}>
@@ -191,6 +197,7 @@ function BucketBrowser({ store }) {
     <div class="pane ${selected ? "picked" : ""}">
       <${PickList} label="Buckets" view="store" items=${store.buckets} selected=${name} />
       <div>
+        ${warnings}
         <${Replication} store=${store} />
         <${Bucket} key=${name} name=${name} selectedKey=${key} />
       </div>
