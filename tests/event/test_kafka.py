@@ -35,6 +35,7 @@ from microos.event._group_machine import PartitionProgress, UnackedEvent
 from microos.event._kafka.cluster import KafkaCluster
 from microos.event._kafka.consumer import BACKLOG_MAX, _Poller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
+from microos.event._kafka.records import STRUCTURED
 from microos.event._subscriber import ConsumerGroups
 from tests.event.test_stores import opened, until
 from tests.servers.databases import PASSWORD, USER
@@ -78,13 +79,19 @@ async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:
     values = [b"\xff", {"at": order.placed, 5: (b"x", Decimal(1))}, None, float("inf"), 1 << 63]
     async with opened(kafka) as (_, client):
         topic = client.event.topic("order.placed", Order)
-        await topic.publish(order, key="foobar", id="o-1", metadata={"shop": "é", "ce_id": "x"})
+        await topic.publish(order, key="foobar", id="o-1", metadata={"shop": "é\0.", "ce_id": "x"})
         await client.event.topic("odd").publish_many(values, keys=["abc"] * len(values))
         (ours,) = await client.event.search("order.placed")
+        await client.event.topic("ce").publish(b'{"id": "x"}', id="y", content_type=STRUCTURED)
+        assert [(e.id, e.value) for e in await client.event.search("ce")] == [("y", {"id": "x"})]
         assert [event.value for event in await client.event.search("odd")] == values
         async with topic.subscribe(since=0) as reader:
             assert (await anext(reader)).value == order
-    assert (ours.id, ours.metadata, ours.content_type) == ("o-1", {"shop": "é", "ce_id": "x"}, "")
+    assert (ours.id, ours.metadata, ours.content_type) == (
+        "o-1",
+        {"shop": "é\0.", "ce_id": "x"},
+        "",
+    )
 
     (message,) = read_plainly(kafka, "order.placed", 1)
     headers = dict(message.headers())
@@ -139,6 +146,37 @@ async def test_we_read_an_ordinary_producer(kafka: str) -> None:
     assert [event.value for event in found[2:]] == [{"id": 2}, None, b"\xff", b""]
     assert raw == [b"123", b"\xff"]
     assert len(read_plainly(kafka, "order.placed.dlq", 3)) == 3
+
+
+async def test_only_committed_transactions_are_read(kafka: str) -> None:
+    shop, handled, prefix = Service("shop"), list[int](), parse_url(kafka).prefix
+    producer = Producer({**plain_options(kafka), "transactional.id": prefix})
+
+    @shop.on("order.placed", group="shop", durable=True)
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    def produce() -> None:
+        producer.init_transactions(60.0)
+        ends = producer.commit_transaction, producer.abort_transaction, producer.flush
+        for number, end in enumerate(ends):
+            producer.begin_transaction()
+            for _ in range(1 + number):
+                producer.produce(prefix + "order.placed", b"%d" % number, "k")
+            producer.flush(60.0)
+            end(60.0)
+
+    async def is_caught_up() -> bool:
+        return [group.lag for group in await member.event.groups()] == [0]
+
+    async with opened(kafka, shop) as (member, _):
+        await trio.to_thread.run_sync(produce)
+        await until(lambda: handled)
+        await until(is_caught_up)
+        found = await member.event.search("order.placed", reverse=True, limit=1)
+        assert [event.value for event in found] == handled == [0]
+        await trio.to_thread.run_sync(producer.commit_transaction, 60.0)
+        await until(lambda: handled == [0, 2, 2, 2])
 
 
 class Ledger:
@@ -291,6 +329,30 @@ async def test_events_that_kafka_deletes_unhandled_are_reported(
         async with client_of(member, shop):
             await until(lambda: len(handled) == 3)
     assert (handled, expired) == ([0, total, 2 * total], [total - 1] * 2)
+
+
+async def test_log_truncation_does_not_skip_a_failing_event(
+    kafka: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, seen, original = Service("shop"), list[int](), _Poller._receive
+    truncations = [TopicPartition(parse_url(kafka).prefix + "order.placed", 0, 2)]
+
+    def receive(poller: _Poller, consumer: Consumer, timeout: float) -> Any:
+        if 2 in seen and truncations:  # This is what librdkafka does after an unclean election.
+            consumer.seek(truncations.pop())
+        return original(poller, consumer, timeout)
+
+    monkeypatch.setattr(_Poller, "_receive", receive)
+
+    @shop.on("order.placed", group="shop", durable=True, attempts=100)
+    async def handle(number: int) -> None:
+        if number == 0 and seen.count(2) < 2:
+            raise ValueError("not yet")
+        seen.append(number)
+
+    async with opened(kafka + "&partitions=1", shop) as (member, _):
+        await member.event.topic("order.placed", int).publish_many(range(3), timeout=60.0)
+        await until(lambda: 0 in seen)
 
 
 async def test_publishing_outlasts_a_deleted_topic_and_a_hung_broker(

@@ -88,7 +88,8 @@ class KafkaBroker:
     ) -> tuple[int, float]:
         cluster, lag, heads = self._cluster, 0, {}
         partitions, committed = cluster.partitions(patterns), cluster.committed(name)
-        starts, ends = cluster.offsets(partitions, 0), cluster.offsets(partitions, None)
+        starts = cluster.offsets(partitions, 0)
+        ends = cluster.offsets(partitions, None, stable=True)
         starts |= cluster.offsets([each for each in partitions if each not in committed], since)
         for partition in partitions:
             first, end, base = starts[partition], ends[partition], base_position(*partition)

@@ -15,6 +15,7 @@ from confluent_kafka import (
     OFFSET_INVALID,
     Consumer,
     ConsumerGroupTopicPartitions,
+    IsolationLevel,
     KafkaError,
     KafkaException,
     Producer,
@@ -228,8 +229,13 @@ class KafkaCluster:
 
     # Offsets.
 
-    def offsets(self, partitions: Iterable[Partition], since: float | None) -> dict[Partition, int]:
-        """Return each partition's first offset from a Unix time on, or its end for None."""
+    def offsets(
+        self, partitions: Iterable[Partition], since: float | None, *, stable: bool = False
+    ) -> dict[Partition, int]:
+        """Return each partition's first offset from a Unix time on, or its end for None.
+
+        With `stable`, a partition ends at its first open transaction, as it does for a reader.
+        """
         spec: Any = OffsetSpec.latest() if since is None else OffsetSpec.earliest()  # type: ignore[no-untyped-call]
         if since:
             spec = OffsetSpec.for_timestamp(int(min(since * 1000, 1 << 62)))
@@ -238,7 +244,8 @@ class KafkaCluster:
             return {}
         # Read the ends first, so that a record that arrives in between isn't skipped.
         ends = self.offsets(map(self.partition_of, requests), None) if since else {}
-        futures = self._admin.list_offsets(requests, request_timeout=TIMEOUT)
+        level = IsolationLevel.READ_COMMITTED if stable else IsolationLevel.READ_UNCOMMITTED
+        futures = self._admin.list_offsets(requests, isolation_level=level, request_timeout=TIMEOUT)
         found = {
             self.partition_of(each): future.result().offset for each, future in futures.items()
         }

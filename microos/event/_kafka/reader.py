@@ -79,7 +79,7 @@ def search(
     """Return the first `count` matching events, or the last ones, newest first, with `reverse`."""
     partitions = cluster.partitions(event_filter.patterns) if count else []
     starts = cluster.offsets(partitions, event_filter.since)
-    ends = cluster.offsets(partitions, None)
+    ends = cluster.offsets(partitions, None, stable=True)
     found: dict[Partition, list[StoredEvent]] = {each: [] for each in partitions}
     window, size = count, 0
     while ranges := {

@@ -99,7 +99,8 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
         if span[25:]:
             headers += unpack_headers(span[25:]).items()
     for name, text in record.metadata.items():
-        headers.append((ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name, text))
+        escaped = ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name
+        headers.append((escaped, text.encode()))  # The client library cuts a string at a NUL.
     return value, headers
 
 
@@ -138,7 +139,8 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     except (UnicodeDecodeError, SystemError):  # The client library can't decode a header's name.
         headers = {}
     data, content_type = message.value(), headers.pop("content-type", "")
-    if content_type != JSON and media_type(content_type) == STRUCTURED:
+    is_ours = headers.get("ce_source", "").startswith(own := _source(cluster, ""))
+    if not is_ours and content_type != JSON and media_type(content_type) == STRUCTURED:
         data, content_type = _unwrap(data, headers)
     exact = headers.pop(EXACT_VALUE, "")
     if data is None:
@@ -156,7 +158,7 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     partition, offset, key = message.partition(), message.offset(), _text(message.key())
     id = headers.pop("ce_id", "") or f"{partition}-{offset}"
     origin = headers.pop("ce_source", "")
-    if origin.startswith(own := _source(cluster, "")):
+    if origin.startswith(own):
         origin = unquote(origin.removeprefix(own))
     try:
         time = (datetime.fromisoformat(headers.pop("ce_time")) - _EPOCH) // _MICROSECOND
