@@ -49,7 +49,8 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
                 f"the target database already has tables ({', '.join(used)}); use an empty one",
                 reason="exists",
             )
-        if not new.has_transactions and tables.pop(OUTBOX.name, None) is not None:
+        if not new.has_transactions and OUTBOX.name in tables:
+            del tables[OUTBOX.name]
             if old.search(OUTBOX.name, RowQuery(0, limit=1)):
                 raise RejectedError(
                     "the source has unpublished events, and the target doesn't support the outbox; "

@@ -109,7 +109,7 @@ def test_a_leader_that_crashes_right_after_publishing_causes_no_duplicates() -> 
             has_published.set()
             await trio.sleep_forever()
 
-        events._append = append_and_hang  # type: ignore[method-assign]
+        events._append = append_and_hang
         due = other._kernel.runtime.clock.wall() + 1.0
         handle = await other.tasks.enqueue(send, 1, at=due)
         await other.event.topic("reminder").publish("call Ann", at=due)
