@@ -13,9 +13,11 @@ Source: the Redis Cluster specification, "Redirection and resharding".
 from __future__ import annotations
 
 import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha1
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
@@ -132,7 +134,7 @@ class RedisBackend(BucketBackend):
         self._slots: list[Address] | None = None
         """The primary of each hash slot, or None for a standalone server."""
         self._hung_until: dict[Address, float] = {}
-        """The cluster nodes that have timed out, and when the next command may try each again."""
+        """The cluster nodes that have timed out, and when to ping each of them again."""
         self.volatility: str | None = None
         self.evicts = False
 
@@ -208,7 +210,9 @@ class RedisBackend(BucketBackend):
 
     # Connections.
 
-    def _exchange(self, pipelines: dict[Address, list[Command]]) -> dict[Address, list[Any]]:
+    def _exchange(
+        self, pipelines: dict[Address, list[Command]], skips_hung: bool = True
+    ) -> dict[Address, list[Any]]:
         """Send each server its commands, and then return a reply or an exception for each."""
         replies: dict[Address, list[Any]] = {}
         sent = []
@@ -217,7 +221,8 @@ class RedisBackend(BucketBackend):
                 address, redis.ConnectionPool(host=address[0], port=address[1], **self._options)
             )
             try:
-                self._admit(address)
+                if skips_hung:
+                    self._require_responsive(address)
                 connection = pool.get_connection()
             except (redis.RedisError, OSError) as error:
                 replies[address] = [_NotSentError(error)] * len(commands)
@@ -239,12 +244,17 @@ class RedisBackend(BucketBackend):
                 self._hung_until.pop(address, None)
         return replies
 
-    def _admit(self, address: Address) -> None:
-        """Let one batch at a time wait for a hung node, so that the other shards stay usable."""
+    def _require_responsive(self, address: Address) -> None:
+        """Fail fast for a hung node, and ping it in the background to notice its recovery.
+
+        A batch that waited for the node would also fail its operations on the other shards.
+        """
         if (until := self._hung_until.get(address)) is not None:
-            if time.monotonic() < until:
-                raise _HungNodeError(f"{address[0]}:{address[1]} has stopped responding")
-            self._hung_until[address] = time.monotonic() + self._options["socket_timeout"]
+            if time.monotonic() >= until:
+                self._hung_until[address] = time.monotonic() + self._options["socket_timeout"]
+                ping = partial(self._exchange, {address: [("PING",)]}, skips_hung=False)
+                threading.Thread(target=ping, name="microos-kv-ping", daemon=True).start()
+            raise _HungNodeError(f"{address[0]}:{address[1]} has stopped responding")
 
     def _call(self, address: Address, *command: object) -> Any:
         (reply,) = self._exchange({address: [command]})[address]

@@ -459,19 +459,12 @@ async def check_that_a_hung_shard_fails_fast(servers: list[Server]) -> None:
 
     await until(is_healthy)
     servers[1].process.send_signal(signal.SIGSTOP)
-    async with trio.open_nursery() as nursery:
-        seen: list[set[str]] = []
-
-        def is_skipped() -> bool:
-            return any("None" in each and "stopped responding" in str(each) for each in seen)
-
-        def read() -> None:
-            while not is_skipped() and len(seen) < 500:
-                seen.append(outcomes())
-
-        for _ in range(2):
-            nursery.start_soon(trio.to_thread.run_sync, read)
-    assert is_skipped()
+    assert "Timeout" in str(outcomes())
+    for _ in range(5):  # No later batch waits for the shard, even when it is due for a retry.
+        found = outcomes()
+        assert "None" in found
+        assert "stopped responding" in str(found)
+        await trio.sleep(0.1)
     servers[1].process.send_signal(signal.SIGCONT)
     await until(is_healthy)
     backend.close()
