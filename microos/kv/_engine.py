@@ -62,7 +62,7 @@ WORKERS = 4
 SCAN_WORKERS = 2
 """Scans are slow, so they have their own threads and never delay other operations."""
 
-SLOW_LISTING = 1.0
+SLOW_LISTING = 0.25
 LISTING_REUSE = 20.0
 """Listing the buckets takes a pass over all keys, and the console does it every few seconds. The
 result of a pass that took over `SLOW_LISTING` seconds is reused for `LISTING_REUSE` times as long.

@@ -181,7 +181,7 @@ function BucketBrowser({ store }) {
   const name = selected ?? store.buckets[0]?.name;
   const warnings = store.problems.map(
     (problem) => html`
-      <p class="note warn">Some buckets can't be listed: ${problem}</p>
+      <p class="note warn" style="margin-bottom:1rem">Some buckets can't be listed: ${problem}</p>
     `,
   );
   if (!name) {
