@@ -5,7 +5,7 @@ A datagram's payload is a single MessagePack array of gossip messages, which may
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
-| 2 | 1 | protocol version, 9 |
+| 2 | 1 | protocol version, 10 |
 | 3 | 1 | flags: 1 encrypted, 8 contact (for the replay guard); receivers ignore others |
 | 4 | 4 | label hash: the low 32 bits of the cluster label's xxh64 |
 | 8 | 1 | key ID, or 0 for plaintext |
@@ -49,7 +49,7 @@ from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 9
+VERSION = 10
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""
