@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
+
 from _harness import (
     Claim,
     Comparison,
@@ -36,6 +38,8 @@ from _harness import (
 )
 from kv_vs_peers import _start_redis_cluster, _wait_for_redis
 from pydantic import BaseModel
+
+from tests.servers.programs import extend_path
 
 IN_FLIGHT = 64
 KEYS = [f"cart-{number}" for number in range(1024)]
@@ -160,6 +164,7 @@ def main() -> int:
     if sys.argv[1:2] == ["--worker"]:
         asyncio.run(generate_load(*sys.argv[2:]))
         return 0
+    extend_path()
     if not (shutil.which("redis-server") and shutil.which("memcached")):
         print("needs redis-server, memcached and pip install --group bench", file=sys.stderr)
         return 1
