@@ -145,7 +145,7 @@ def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> lis
         urls = {
             "redis": f"redis://127.0.0.1:{redis}",
             "cluster": f"redis://127.0.0.1:{_start_redis_cluster(stack, folder)}",
-            "memcached": f"memcached://127.0.0.1:{memcached}",
+            "memcached": f"memcached://127.0.0.1:{memcached}?evict=true",
         }
         sides: dict[str, Side] = {}
         names = [(name, engine) for engine, peers in PEERS.items() for name in (engine, *peers)]

@@ -219,8 +219,8 @@ class RejectedError(MicroosError):
     """The request was rejected, and retrying it unchanged won't help.
 
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
-    ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir` and
-    `bucket_kind`, and a restore uses `unauthenticated`.
+    ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir`,
+    `bucket_kind`, `not_durable` and `may_evict`, and a restore uses `unauthenticated`.
 
     To reject a call, raise this class or your own subclass from a handler. If the calling process
     has imported your subclass, the error is re-raised in that process with its type and attributes

@@ -149,13 +149,19 @@ class RedisLog:
         kernel.engines.add("event.backend", kernel.settings.event.backend, self._probe)
 
     def _probe(self) -> None:
-        """Check that Redis responds, as `EngineMonitor.add` requires."""
+        """Check that Redis responds and doesn't evict, as `EngineMonitor.add` requires."""
+        memory: dict[str, Any] = {}
         try:
             self._client.xlen(self._stream)
+            with suppress(self._redis.ResponseError):  # An ACL or a proxy may forbid INFO.
+                memory = self._client.info("memory")
         except (self._redis.AuthenticationError, self._redis.ResponseError, TypeError) as error:
             raise SettingsError([f"event.backend: {error}; correct the URL"]) from None
         except (self._redis.RedisError, OSError) as error:
             raise UnavailableError(str(error).rstrip(".")) from None
+        if memory.get("maxmemory") and memory.get("maxmemory_policy", "noeviction") != "noeviction":
+            problem = "Redis evicts keys when it is full, which loses events or their IDs"
+            raise SettingsError([f"event.backend: {problem}; set `maxmemory-policy noeviction`"])
 
     # Publishing.
 

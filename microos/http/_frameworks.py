@@ -27,7 +27,10 @@ from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")
 
-DEPLOYMENT_FAULTS = ("unknown_endpoint", "cluster", "version", "no_data_dir", "bucket_kind")
+DEPLOYMENT_FAULTS = (
+    *("unknown_endpoint", "cluster", "version"),
+    *("no_data_dir", "bucket_kind", "not_durable", "may_evict"),
+)
 """Reasons for a `RejectedError` that the HTTP client can't fix by changing its request."""
 
 FAILED_LOGINS = ("invalid_client", "invalid_grant")

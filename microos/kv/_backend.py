@@ -50,6 +50,8 @@ class BucketBackend(Protocol):
     """Why the engine may lose acknowledged writes: empty if it won't, and None until probed."""
     evicts: bool
     """Whether the engine evicts values when it is short of memory."""
+    accepts_eviction: bool
+    """Whether the URL permits that even for buckets without `evict=True`."""
 
     def probe(self) -> None:
         """Check the engine as `EngineMonitor.add` describes, and update the attributes."""

@@ -14,7 +14,6 @@ reused, even after a key has been deleted or the engine has lost its data.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -53,8 +52,6 @@ from microos.kv._backend import (
 from microos.kv._coordinator import stopped_error
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE
 from microos.settings import Settings
-
-_logger = logging.getLogger("microos.kv")
 
 WORKERS = 4
 """The threads that read and write keys, each with at most one connection per server."""
@@ -148,7 +145,6 @@ class BucketEngine:
         self._listing: tuple[list[bytes], float] = ([], -inf)
         """The names of the buckets, and the time until which they may be reused."""
         self._is_closed = False
-        self._has_reported_eviction = False
         kernel.tasks.on_start(self._run_workers)
 
     async def _run_workers(self) -> None:
@@ -171,8 +167,8 @@ class BucketEngine:
             raise stopped_error()
         if request.is_durable and backend.volatility != "":
             raise self._volatile_error(request.bucket)
-        if backend.evicts and isinstance(request, EngineWrite) and not request.is_evictable:
-            self._report_eviction(request.bucket)
+        if backend.evicts and not backend.accepts_eviction and isinstance(request, EngineWrite):
+            self._require_evictable(request)
         queue = self._scans if isinstance(request, EngineScan) else self._jobs
         if queue.qsize() >= limits.KV_ENGINE_QUEUE_MAX:
             raise OverloadedError(
@@ -213,15 +209,16 @@ class BucketEngine:
             reason="not_durable",
         )
 
-    def _report_eviction(self, bucket: str) -> None:
-        if not self._has_reported_eviction:
-            self._has_reported_eviction = True
-            _logger.warning(
-                "%s evicts values when it is full, even from buckets without evict=True, such as "
-                "%r; to reject writes instead, set `maxmemory-policy noeviction` in Redis, or "
-                "start memcached with -M",
-                self._setting,
-                bucket,
+    def _require_evictable(self, request: EngineWrite) -> None:
+        """Reject a write whose value must not be evicted. Deleting keys is always safe."""
+        if not request.is_evictable and (
+            request.amount is not None or any(value is not None for _, value in request.values)
+        ):
+            raise RejectedError(
+                f"bucket {request.bucket!r} wasn't opened with evict=True, but {self._setting} "
+                "evicts values when it is full. Set `maxmemory-policy noeviction` in Redis, start "
+                "memcached with -M, or add `?evict=true` to the URL to accept the loss of any key",
+                reason="may_evict",
             )
 
     # The worker threads.

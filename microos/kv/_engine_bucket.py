@@ -364,7 +364,7 @@ class EngineBucket(Bucket[T]):
         self._check("kv.read")
         driver, deadline = self._driver, self._driver.deadline_after(wait)
         # Updates share a write only if that write suits them all.
-        queue = (self.name, key, self._is_durable)
+        queue = (self.name, key, self._is_durable, self._is_evictable)
 
         async def update(path: DataPath | None) -> Exception | None:
             target = _EngineUpdateTarget(self, path, key)

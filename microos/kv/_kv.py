@@ -156,8 +156,10 @@ class Kv(Handle):
 
         If the `kv.backend` or `kv.backends` setting assigns the name to Redis or memcached, the
         bucket is stored there. Operations on a durable bucket then raise `RejectedError` with the
-        reason `not_durable` unless the server persists every write, and `consistency` and
-        `near_cache` have no effect, because every read goes to the key's primary.
+        reason `not_durable` unless the server persists every write. If the server evicts keys,
+        writes raise it with the reason `may_evict` unless `evict` is true or the URL says
+        `evict=true`. `consistency` and `near_cache` have no effect, because every read goes to the
+        key's primary.
 
         Args:
             name: The bucket's name, from 1 to 128 bytes. Each bucket is a separate key namespace.
@@ -221,13 +223,13 @@ class Kv(Handle):
         """Return a handle to a bucket without having to know whether it is durable.
 
         This method is intended for tools that know nothing about a bucket except its name. It
-        performs no I/O.
+        performs no I/O. On an external engine that evicts, the bucket is assumed to be a cache.
 
         Args:
             name: The bucket's name.
             type: The type of the values. Defaults to `Any`.
         """
-        return self.bucket(name, type, durable=self.is_durable(name))
+        return self.bucket(name, type, durable=self.is_durable(name), evict=self._is_external(name))
 
     @any_thread
     def is_durable(self, name: str) -> bool:

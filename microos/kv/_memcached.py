@@ -81,13 +81,16 @@ class MemcachedBackend(BucketBackend):
         ValueError: If the URL is invalid.
     """
 
-    syntax = "memcached://HOST:PORT, without credentials and with no option other than prefix"
+    syntax = "memcached://HOST:PORT, with no credentials and no options but prefix and evict=true"
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
-        if "@" in url or parts.path.strip("/") or query.keys() - {"prefix"}:
+        (evict,) = query.pop("evict", ["false"])
+        has_unknown_option = evict not in ("true", "false") or query.keys() - {"prefix"}
+        if "@" in url or parts.path.strip("/") or has_unknown_option:
             raise ValueError
+        self.accepts_eviction = evict == "true"
         self._address = (parts.hostname or "localhost", parts.port or 11211)
         self._prefix = query.get("prefix", [default_prefix])[0].encode()
         self._timeout = timeout

@@ -89,7 +89,7 @@ ATTEMPTS_MAX = 6
 
 SCAN_COUNT = 1000
 
-_OPTIONS = re.compile(r"prefix|durable|seed|db|username|password|client_name|ssl_\w+")
+_OPTIONS = re.compile(r"prefix|durable|evict|seed|db|username|password|client_name|ssl_\w+")
 """The URL options that are accepted. redis-py's others could enable retries or decode values."""
 
 _TRANSIENT = (AskError, ClusterDownError, NoScriptError, ReadOnlyError, TryAgainError)
@@ -107,7 +107,7 @@ class RedisBackend(BucketBackend):
 
     syntax = (
         "redis://USER:PASSWORD@HOST:PORT/0, with special characters percent-encoded and no options "
-        "other than prefix, durable=true, seed and ssl_*"
+        "other than prefix, durable=true, evict=true, seed and ssl_*"
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
@@ -118,10 +118,11 @@ class RedisBackend(BucketBackend):
         if is_truncated or not all(map(_OPTIONS.fullmatch, query)):
             raise ValueError
         options: Any = parse_url(re.sub("^valkey", "redis", url))  # type: ignore[no-untyped-call]
-        durable = options.pop("durable", "false")
-        if durable not in ("true", "false") or not re.fullmatch(r"/?\d*", parts.path):
+        durable, evict = options.pop("durable", "false"), options.pop("evict", "false")
+        if {durable, evict} - {"true", "false"} or not re.fullmatch(r"/?\d*", parts.path):
             raise ValueError
         self._is_declared_durable = durable == "true"
+        self.accepts_eviction = evict == "true"
         self._prefix: bytes = options.pop("prefix", default_prefix).encode()
         self._seeds = [(options.pop("host", "localhost"), options.pop("port", 6379))]
         self._seeds += map(_parse_address, query.get("seed", ()))

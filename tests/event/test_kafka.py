@@ -82,8 +82,8 @@ async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:
         await topic.publish(order, key="foobar", id="o-1", metadata={"shop": "é\0.", "ce_id": "x"})
         await client.event.topic("odd").publish_many(values, keys=["abc"] * len(values))
         (ours,) = await client.event.search("order.placed")
-        await client.event.topic("ce").publish(b'{"id": "x"}', id="y", content_type=STRUCTURED)
-        assert [(e.id, e.value) for e in await client.event.search("ce")] == [("y", {"id": "x"})]
+        await client.event.topic("ce").publish(b'{"id": "x"}', id="\0y", content_type=STRUCTURED)
+        assert [(e.id, e.value) for e in await client.event.search("ce")] == [("\0y", {"id": "x"})]
         assert [event.value for event in await client.event.search("odd")] == values
         async with topic.subscribe(since=0) as reader:
             assert (await anext(reader)).value == order

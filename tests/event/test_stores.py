@@ -35,6 +35,7 @@ from microos.event._record import PARTITIONS
 from microos.event._redis import READ_COUNT
 from tests.acceptance.test_client import start_client
 from tests.proc.processes import eventually, free_port
+from tests.servers.caches import connect
 from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -586,6 +587,15 @@ async def test_redis_stores_a_batch_atomically_and_removes_old_events(server: Se
         redis.hset(state, "seconds", 0)
         await topic.publish(b"")
         assert redis.xlen(stream) == 1
+
+
+@pytest.mark.srv
+async def test_a_redis_server_that_evicts_cannot_store_events(server: Server) -> None:
+    with connect(server.url) as redis:
+        redis.config_set("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
+    with pytest.raises(SettingsError, match=r"event\.backend: Redis evicts keys"):
+        async with opened(server.url):
+            pass
 
 
 async def test_publishing_is_uncertain_if_the_response_is_missing() -> None:

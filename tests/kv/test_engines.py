@@ -282,10 +282,13 @@ async def test_an_unusable_backend_fails_at_startup(
 
 
 async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
-    memcached_url: str, caplog: pytest.LogCaptureFixture
+    memcached_url: str,
 ) -> None:
     with running_cache("redis") as server, connect(server.url) as redis:
-        backends = {"accepted": f"{server.url}?durable=true", "cache": private(memcached_url)}
+        backends = {
+            "accepted": f"{server.url}?durable=true&evict=true",
+            "cache": private(memcached_url),
+        }
         async with opened({"backend": server.url, "backends": backends}) as node:
             stock = node.kv.bucket("stock", int, durable=True)
             await stock.put("book", 1)
@@ -310,7 +313,31 @@ async def test_a_durable_bucket_needs_a_server_that_persists_every_write(
                 assert raised.value.reason == "not_durable"
                 await node.kv.bucket("accepted", durable=True).put("book", 2)
 
-    assert "evicts values when it is full" in caplog.text
+
+@pytest.mark.parametrize("name", ["redis", "memcached"])
+async def test_a_server_that_evicts_only_stores_values_that_may_be_lost(name: str) -> None:
+    options = ["--maxmemory", "1gb", "--maxmemory-policy", "volatile-lru"]
+    with running_cache(name, *(options if name == "redis" else ())) as server:
+        url = server.url.partition("?")[0]
+        async with opened({"backend": url, "backends": {"lossy": f"{url}?evict=true"}}) as node:
+            stock = node.kv.bucket("stock", int)
+            await node.kv._ends_of_move("stock", False, False)[1].put("book", 1)
+            for write in (
+                partial(stock.put, "k", 1),
+                partial(stock.put_many, {"k": 1}),
+                partial(stock.incr, "k"),
+                partial(stock.update, "k", abs, initial=1),
+                partial(admin, node, "kv.move", bucket="stock", destination="engine"),
+            ):
+                with pytest.raises(RejectedError, match="evicts values") as raised:
+                    await write()
+                assert raised.value.reason == "may_evict"
+            assert await stock.get_many(["k", "book"]) == {}
+
+            await stock.delete("k")
+            await node.kv.bucket("lossy").put("k", 1)
+            await node.kv.bucket("pages", evict=True).put("k", 1)
+            await admin(node, "kv.put", bucket="pages", key="k", value=2)
 
 
 async def test_the_member_enforces_the_policy_for_an_untrusted_client(redis_url: str) -> None:

@@ -37,7 +37,7 @@ def connect(url: str) -> Any:
 
 def private(url: str) -> str:
     """Return a URL under which a shared server has no buckets yet."""
-    return f"{url}?prefix={uuid4().hex}:"
+    return f"{url}{'&' if '?' in url else '?'}prefix={uuid4().hex}:"
 
 
 def _ping(url: str) -> None:
@@ -56,6 +56,7 @@ def running_cache(name: str, *options: str) -> Iterator[Server]:
         port = free_port()
         if name == "memcached":
             url, check = f"memcached://127.0.0.1:{port}", partial(_accepts, port)
+            url += "" if "-M" in options else "?evict=true"
             command = [str(program(name)), "-l", "127.0.0.1", "-p", str(port)]
             command += [] if "-I" in options else ["-I", "2m"]
             command += ["-u", getpass.getuser()]

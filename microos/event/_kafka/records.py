@@ -80,9 +80,10 @@ def _source(cluster: str, origin: str) -> str:
 def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, Any]]]:
     """Return the value and the headers of an event's Kafka record."""
     value, content_type = record.data, record.content_type
+    # The client library cuts a string at a NUL, so arbitrary text is passed as bytes.
     headers: list[tuple[str, Any]] = [
         ("ce_specversion", "1.0"),
-        ("ce_id", original_id(record) or record.id),
+        ("ce_id", (original_id(record) or record.id).encode()),
         ("ce_source", _source(cluster, record.origin)),
         ("ce_type", record.topic),
         ("ce_time", msgspec.json.encode(_EPOCH + record.time * _MICROSECOND)[1:-1]),
@@ -100,7 +101,7 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
             headers += unpack_headers(span[25:]).items()
     for name, text in record.metadata.items():
         escaped = ESCAPE + name if name.startswith(_RESERVED_PREFIXES) else name
-        headers.append((escaped, text.encode()))  # The client library cuts a string at a NUL.
+        headers.append((escaped, text.encode()))
     return value, headers
 
 
