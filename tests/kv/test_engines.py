@@ -472,7 +472,7 @@ async def test_dropped_connections_never_repeat_a_write(redis_cluster_url: str) 
 
 async def check_that_a_hung_shard_fails_fast(servers: list[Server]) -> None:
     backend = open_bucket_backend(
-        "kv.backend", servers[0].url, microos.Settings(kv={"timeout": 0.2})
+        "kv.backend", servers[0].url, microos.Settings.load(kv={"timeout": 0.2})
     )
     names = [b"absent:%d" % number for number in range(20)]
 
