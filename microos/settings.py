@@ -1358,6 +1358,8 @@ def _validate_backend(url: str) -> Iterator[str]:
         # A password that ends the authority early would leave localhost as the host.
         if "@" in url and "@" not in parts.netloc:
             yield "event.backend: percent-encode the special characters in the URL's password"
+        if "decode_responses=" in parts.query:
+            yield "event.backend: events are binary, so remove `decode_responses` from the URL"
     if find_spec("redis") is None:
         yield missing_extra("event.backend: Redis", "redis")
 

@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from microos._base.types import Version
-from microos.errors import ConflictError, MicroosError
+from microos.errors import ConflictError, MicroosError, UncertainError
 from microos.kv._bucket import Bucket
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 from microos.ring.scan import ScanPage
@@ -52,6 +52,9 @@ class BucketMove:
                 for key in keys:
                     outcome = await self._move(key)
                     self.outcomes[outcome] += 1
+            except UncertainError as error:  # Its own advice, to read the key, doesn't apply.
+                advice = "the move is incomplete because a write wasn't confirmed; run it again"
+                failures.append(UncertainError(advice, reason=error.reason))
             except MicroosError as error:
                 failures.append(error)
 

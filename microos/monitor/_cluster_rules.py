@@ -236,8 +236,8 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             name,
             f"the durable bucket {name} has keys in the cluster that applications can't see, "
             "because the settings assign it to an external engine",
-            f"run `microos kv move {name} engine`, or keep the bucket in the cluster with "
-            "`kv.backends`",
+            f"run `microos kv move {name} engine` or, if the bucket belongs in the cluster, change "
+            "`kv.backend` or `kv.backends` accordingly",
         )
 
 

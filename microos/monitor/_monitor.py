@@ -430,6 +430,19 @@ class Monitor(Handle):
         failing = [each for each in found.checks if each.state in ("warning", "critical")]
         return ClusterChecks(failing, found.missing)
 
+    async def _failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
+        """Return the setting, the node's name and the problem for each failing engine probe."""
+        from microos.monitor._symptoms import read_symptoms
+
+        reports, _ = await self._symptoms_query.ask(b"", timeout)
+        return sorted(
+            (setting, name, problem)
+            for name, (_, report) in reports.items()
+            if (symptoms := read_symptoms(report, is_trusted=False))
+            for setting, _, problem, _ in symptoms.engines
+            if problem
+        )
+
     async def _instance_counts(self, timeout: float) -> list[MetricFamily]:
         samples = [
             Sample((each.service, health), float(getattr(each, health)))

@@ -269,6 +269,9 @@ class FakeMonitor:
         ]
         return ClusterChecks([each for each in checks if service in ("", each.service)], ("b",))
 
+    async def _failing_engines(self, timeout: float) -> list[tuple[str, str, str]]:
+        return [("kv.backend", "a", "refused")]
+
 
 class FakeLease:
     def __init__(self, token: FencingToken) -> None:

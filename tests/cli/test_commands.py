@@ -184,9 +184,13 @@ async def test_health_lists_services_failed_checks_and_missing_nodes() -> None:
         [],
         ["SERVICE", "CHECK", "NODE", "STATE", "NOTE"],
         ["stock", "database", "a", "critical", "no", "\\x1b[31m", "connection"],
+        [],
+        ["ENGINE", "NODE", "PROBLEM"],
+        ["kv.backend", "a", "refused"],
     ]
     assert (displayed.returncode, displayed.stderr) == (0, b"no response from b\n")
-    assert [line.split()[0] for line in one.stdout.splitlines()] == [b"SERVICE", b"orders"]
+    rows = [line.partition(b" ")[0] for line in one.stdout.splitlines()]
+    assert rows == [b"SERVICE", b"orders", b"", b"ENGINE", b"kv.backend"]
     found = json.loads(data.stdout)
     assert [check["state"] for check in found["checks"]] == ["passing", "critical"]
     assert found["missing"] == ["b"]

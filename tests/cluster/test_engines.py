@@ -12,6 +12,7 @@ import microos
 from microos._cluster import engines
 from microos._cluster.kernel import Kernel
 from microos.monitor import Finding
+from tests.admin.messages import invoke
 
 URL = "redis://user:hunter2@db.example:6379"
 
@@ -91,8 +92,11 @@ async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
         [found] = await engine_findings(node, 1)
         assert "db.example:6379 (`kv.backend`): connection refused" in found.problem
         assert "hunter2" not in found.problem
+        failure = {"engine": "kv.backend", "node": node.name, "problem": "connection refused"}
+        assert (await invoke(node, "health"))["engines"] == [failure]
         engine.error = None
         await engine_findings(node, 0)
+        assert (await invoke(node, "health"))["engines"] == []
     assert [name for name in logged if name.startswith("Engine")] == [
         "EngineUnavailable",
         "EngineRecovered",

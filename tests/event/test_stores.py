@@ -640,6 +640,8 @@ def test_backend_settings_are_validated(monkeypatch: pytest.MonkeyPatch) -> None
         Settings.local(event={"backend": "http://me:hunter2@host"})
     with pytest.raises(SettingsError, match="percent-encode"):
         Settings.local(event={"backend": "redis://:#hunter2@host"}).validate()
+    with pytest.raises(SettingsError, match="remove `decode_responses`"):
+        Settings.local(event={"backend": "redis://host?decode_responses=true"}).validate()
     settings = Settings.local(event={"backend": "redis://me:hunter2@host:port"})
     monkeypatch.setitem(sys.modules, "redis", None)
     with pytest.raises(SettingsError) as raised:

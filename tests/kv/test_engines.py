@@ -588,6 +588,22 @@ async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
         assert (move.outcomes, await source.get("ann")) == ({"conflict": 1}, 2)
 
 
+async def test_a_move_with_an_unconfirmed_write_asks_to_be_repeated(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        source, destination = node.kv._ends_of_move("carts", True, False)
+        await source.put("ann", 1)
+
+        async def write(*_: Any, **options: Any) -> None:
+            raise UncertainError("read the key")
+
+        monkeypatch.setattr(destination, "_write", write)
+        with pytest.raises(UncertainError, match="run it again"):
+            await BucketMove(source, destination, overwrite=False, wait=PATIENCE).move_batch()
+        assert await source.get("ann") == 1
+
+
 async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(redis_url: str) -> None:
     async def unmoved() -> list[str]:
         findings = await node.monitor.findings(probe=True, timeout=PATIENCE)

@@ -22,7 +22,7 @@ from microos._admin.output import (
     time_cell,
 )
 from microos._admin.parameters import CliSyntax, EndpointName, Json, ServiceName, UnixTime
-from microos._admin.registry import Arguments, operation
+from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
 from microos.errors import RejectedError
@@ -65,10 +65,19 @@ class InstanceStatus(Struct):
     stale: bool
 
 
+class EngineFailure(Struct):
+    engine: str
+    """The setting that names the external engine, such as `kv.backend`."""
+    node: str
+    problem: str
+
+
 class HealthReport(Struct):
     services: list[ServiceHealth]
     checks: list[CheckResult]
     missing: tuple[str, ...]
+    engines: list[EngineFailure] | None
+    """The engines that nodes can't use, or null if the caller lacks `microos:node:read`."""
 
 
 class TrafficShare(Struct):
@@ -180,16 +189,23 @@ def _show_health(report: Any, _: Arguments) -> Output:
     )
     if failed := [check for check in report["checks"] if check["state"] != "passing"]:
         yield TextTable(failed, "service check node state note", check=lambda row: row["name"])
+    if report["engines"]:
+        yield TextTable(report["engines"], "engine node problem")
     yield from missing_notice(report["missing"])
 
 
 @operation("health", scope="microos:service:read", show=_show_health)
-async def health(node: Node, service: ServiceName = "", *, timeout: float) -> HealthReport:
+async def health(
+    node: Node, service: ServiceName = "", *, timeout: float, caller: AdminCaller
+) -> HealthReport:
     """Show the health of services and their failing checks.
 
     The table counts each service's instances by health state. A service without instances is
     listed as down until it returns or you run `microos forget service`. With SERVICE, only that
     service is shown. With --json, the output includes the passing checks too.
+
+    External engines that a node can't use are listed last, if you have the scope
+    `microos:node:read`. They don't affect the health of any service.
 
     Examples:
         microos health
@@ -197,7 +213,12 @@ async def health(node: Node, service: ServiceName = "", *, timeout: float) -> He
     """
     checked = await node.monitor.checks(service=service, timeout=timeout / 2)
     matching = [each for each in node.monitor.services() if service in ("", each.service)]
-    return HealthReport(matching, checked.checks, checked.missing)
+    engines = None
+    if caller.access.has_scope("doctor", "microos:node:read"):
+        engines = [
+            EngineFailure(*each) for each in await node.monitor._failing_engines(timeout / 4)
+        ]
+    return HealthReport(matching, checked.checks, checked.missing, engines)
 
 
 @operation(
