@@ -200,14 +200,14 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     users: dict[str, list[str]] = {}
     for node in snapshot.nodes:
         if node.usage is not None and not is_untrusted(node.node_id):
-            used = {
+            used = [
                 f"`{setting}` is {_engine_kind(url)}"
                 for setting, url, *_ in node.symptoms.engines
                 if setting.startswith(("event.", "kv."))
-            }
+            ]
             if any(each.startswith("`kv.") for each in used):
-                used |= {f"`kv.backends[{p!r}]` is cluster" for p in node.symptoms.embedded_buckets}
-            choice = " and ".join(sorted(used)) or "no backend is set"
+                used += [f"`kv.backends[{p!r}]` is cluster" for p in node.symptoms.embedded_buckets]
+            choice = " and ".join(sorted(set(used))) or "no backend is set"
             users.setdefault(choice, []).append(node.name)
     if len(users) > 1:
         yield Finding(

@@ -24,6 +24,8 @@ FIXED = {
     "near_cache_memory": "covered by the near cache's eviction tests",
     "near_cache_staleness": "set by the near cache's workload",
     "durable_quota": "covered by the tests of a full durable bucket",
+    "backend": "external engines can't be simulated; they are tested against real servers",
+    "backends": "like `backend`",
     "require_data_dir": "only checks the deployment when a durable bucket is written",
     "observer": "set for workers that share a directory, which have their own scenario",
     "transfer_rate": "lowered by `draw`, for rollouts only",
