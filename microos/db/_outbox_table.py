@@ -106,7 +106,7 @@ class ApplicationOutbox:
     async def _wait_until_usable(self) -> None:
         while True:
             try:
-                return await self._run(self._verify)
+                return await self._run(self._check_access)
             except MicroosError:  # The engine monitor reports the problem.
                 await self._clock.sleep_until(self._clock.now() + 5 * POLL_INTERVAL)
 
@@ -115,13 +115,14 @@ class ApplicationOutbox:
         deadline = self._clock.now() + STARTUP_TIMEOUT
         while True:
             try:
-                return await self._run(self._verify)
+                return await self._run(self._check_access)
             except UnavailableError:
                 if self._clock.now() >= deadline:
                     raise
             await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
 
-    def _verify(self) -> None:
+    def _check_access(self) -> None:
+        """Run a query and a deletion that match no rows."""
         self._select((), 0)
         self._delete([OutboxRow("", "", b"")])
 
@@ -173,6 +174,7 @@ class ApplicationOutbox:
         return await self._workers.run(partial(self._call, function))
 
     def _call(self, function: Callable[[], T]) -> T:
+        """Call a blocking function, and translate the driver's exceptions."""
         try:
             with self._connections.diagnosing():
                 return function()

@@ -108,7 +108,7 @@ EngineRequest = EngineRead | EngineWrite | EngineScan
 class _Job:
     """A request that a caller is waiting for."""
 
-    __slots__ = ("is_abandoned", "post", "request", "ticket", "waiter")
+    __slots__ = ("_ticket", "is_abandoned", "post", "request", "waiter")
 
     def __init__(
         self, request: Any, waiter: Waiter[Any], post: Callable[[Callable[[], object]], None]
@@ -117,13 +117,16 @@ class _Job:
         self.waiter = waiter
         self.post = post
         self.is_abandoned = False
-        self.ticket = {0: True}
-        """Atomically taken by a worker that starts the request, or by a caller that gives up."""
+        self._ticket = {0: True}  # `dict.pop` is atomic, so this needs no lock.
+
+    def claim(self) -> bool:
+        """Return True once: to the worker that starts the request, or to a caller that gives up."""
+        return self._ticket.pop(0, False)
 
     def abandon(self) -> bool:
         """Stop waiting, and return whether the request is certain never to be sent."""
         self.is_abandoned = True
-        return self.ticket.pop(0, False)
+        return self.claim()
 
 
 class BucketEngine:
@@ -224,6 +227,7 @@ class BucketEngine:
     # The worker threads.
 
     def _work(self) -> None:
+        """Run the queued jobs in batches, until the queue yields None."""
         random = Random()  # Applications may give the global generator a fixed seed.
         job = self._jobs.get()
         while job is not None:
@@ -231,17 +235,19 @@ class BucketEngine:
             operations: list[BackendOperation] = []
             with suppress(Empty):
                 while job is not None:
-                    if job.ticket.pop(0, False):
+                    if job.claim():
                         operations += _operations_of(job.request, random)
                         ends.append((job, len(operations)))
                     if len(operations) >= limits.KV_BULK_KEYS:
                         break
                     job = self._jobs.get_nowait()
             self._execute(operations, ends)
-            job = job and self._jobs.get()
+            if job is not None:
+                job = self._jobs.get()
         self.backend.close()
 
     def _execute(self, operations: list[BackendOperation], ends: list[tuple[_Job, int]]) -> None:
+        """Run a batch. `ends` pairs each job with the index that follows its last operation."""
         try:
             results = self.backend.execute(operations)
         except Exception as error:  # A bug in the client library must not kill the worker.
@@ -258,7 +264,7 @@ class BucketEngine:
         while (job := self._scans.get()) is not None:
             outcome: object
             try:
-                if not job.ticket.pop(0, False):
+                if not job.claim():
                     continue
                 outcome = self._scan(job) if job.request.bucket else self._list_buckets()
             except MicroosError as error:

@@ -154,8 +154,9 @@ class MemcachedBackend(BucketBackend):
         try:
             with self._connected() as client:
                 for _ in range(CAS_ATTEMPTS_MAX):
-                    if pending:
-                        _attempt(client, operations, results, pending, sent, self.evicts)
+                    if not pending:
+                        break
+                    _attempt(client, operations, results, pending, sent, self.evicts)
         except (MemcacheError, OSError) as error:
             failure = partial(connection_error, "memcached", error)
         for key, indexes in pending.items():
@@ -223,6 +224,7 @@ def _attempt(
     Args:
         pending: The indexes of each key's operations. A key is removed once its results are final.
         sent: Holds the commands that the server has yet to respond to, by key.
+        evicts: Whether the server evicts items when it is full, instead of failing writes.
     """
     needed = {
         key: None

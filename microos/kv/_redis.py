@@ -88,6 +88,7 @@ ATTEMPTS_MAX = 6
 """The most times that a command is sent, if servers redirect it or lack its script."""
 
 SCAN_COUNT = 1000
+"""The approximate number of keys that one `SCAN` command examines."""
 
 _OPTIONS = re.compile(r"prefix|durable|evict|seed|db|username|password|client_name|ssl_\w+")
 """The URL options that are accepted. redis-py's others could enable retries or decode values."""
@@ -107,7 +108,7 @@ class RedisBackend(BucketBackend):
 
     syntax = (
         "redis://USER:PASSWORD@HOST:PORT/0, with special characters percent-encoded and no options "
-        "other than prefix, durable=true, evict=true, seed and ssl_*"
+        "other than prefix, durable, evict, seed, db, username, password, client_name and ssl_*"
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
@@ -145,23 +146,23 @@ class RedisBackend(BucketBackend):
         commands = list(map(self._command, operations))
         replies: list[Any] = [None] * len(commands)
         pending: Sequence[int] = range(len(commands))
-        asked: dict[int, Address] = {}
+        redirects: dict[int, Address] = {}  # The targets of ASK responses, by operation.
         for _ in range(ATTEMPTS_MAX):
             groups: dict[Address, list[int]] = {}
             for index in pending:
-                address = asked.get(index) or self._primary_of(operations[index])
+                address = redirects.get(index) or self._primary_of(operations[index])
                 groups.setdefault(address, []).append(index)
             pipelines: dict[Address, list[Command]] = {address: [] for address in groups}
             for address, indexes in groups.items():
                 for index in indexes:
-                    if index in asked:
+                    if index in redirects:
                         pipelines[address].append((b"ASKING",))
                     pipelines[address].append(commands[index])
             again = []
             for address, received in self._exchange(pipelines).items():
                 remaining = iter(received)
                 for index in groups[address]:
-                    if index in asked:
+                    if index in redirects:
                         next(remaining)
                     reply = replies[index] = next(remaining)
                     if not isinstance(reply, (NoScriptError, AskError)):
@@ -171,9 +172,9 @@ class RedisBackend(BucketBackend):
                         _, digest, *arguments = commands[index]
                         commands[index] = (b"EVAL", _SCRIPTS[digest], *arguments)
                         continue
-                    asked[index] = (reply.host or address[0], reply.port)
+                    redirects[index] = (reply.host or address[0], reply.port)
                     if isinstance(reply, MovedError) and (slots := self._slots) is not None:
-                        slots[reply.slot_id] = asked.pop(index)
+                        slots[reply.slot_id] = redirects.pop(index)
             if not (pending := again):
                 break
         return list(map(_result, operations, replies))
@@ -238,7 +239,7 @@ class RedisBackend(BucketBackend):
             replies[address] = _receive(connection, len(pipelines[address]))
             pool.release(connection)
         for address, (*_, last) in replies.items():
-            cause = last.args[0] if isinstance(last, _NotSentError) else last
+            cause = _cause_of(last)
             if isinstance(cause, redis.TimeoutError) and self._slots is not None:
                 self._hung_until.setdefault(address, 0.0)
             elif not isinstance(cause, _HungNodeError):
@@ -275,7 +276,7 @@ class RedisBackend(BucketBackend):
             self._call(self._primary_of(b""), "EVAL", READ, 1, self._prefix)
             reports = [self._inspect(address) for address in primaries]
         except (redis.RedisError, _NotSentError) as error:
-            cause = error.args[0] if isinstance(error, _NotSentError) else error
+            cause = _cause_of(error)
             failure = _translate(cause, is_write=False)
             if isinstance(cause, redis.AuthenticationError) or isinstance(failure, RejectedError):
                 raise SettingsError(
@@ -347,6 +348,10 @@ class _NotSentError(Exception):
 
 class _HungNodeError(OSError):
     """A command wasn't sent because an earlier one to the same node timed out."""
+
+
+def _cause_of(reply: Any) -> Any:
+    return reply.args[0] if isinstance(reply, _NotSentError) else reply
 
 
 def _parse_address(text: str) -> Address:

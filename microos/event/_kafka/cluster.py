@@ -1,6 +1,6 @@
 """A node's access to a Kafka cluster: its clients, topics, committed offsets and errors.
 
-Apart from `run`, the methods block, and so run in worker threads.
+The methods that contact a broker block, so the node calls them in worker threads, through `run`.
 """
 
 from __future__ import annotations
@@ -224,8 +224,13 @@ class KafkaCluster:
     def partition_of(self, found: TopicPartition) -> Partition:
         return found.topic.removeprefix(self.url.prefix), found.partition
 
+    def topic_of(self, message: Any) -> str:
+        """Return our name for a record's topic."""
+        name: str = message.topic()
+        return name.removeprefix(self.url.prefix)
+
     def event_of(self, message: Any, hint: Any = Any) -> StoredEvent:
-        return from_kafka(message, message.topic().removeprefix(self.url.prefix), self.name, hint)
+        return from_kafka(message, self.topic_of(message), self.name, hint)
 
     # Offsets.
 

@@ -160,7 +160,7 @@ class KafkaConsumer(GroupConsumer):
                 workers = worker_pool(nursery)
                 member = _Membership(self, core, session, workers, has_stopped, group.since)
                 nursery.start_soon(self._discover, member)
-                nursery.start_soon(self._report)
+                nursery.start_soon(self._send_failure_updates)
                 nursery.start_soon(self._wake, core, session, workers)
                 poller = _Poller(self.cluster, member, self._subscriber.value_type)
                 poller.start(declared.group, self._subscriber.timeout)
@@ -211,7 +211,7 @@ class KafkaConsumer(GroupConsumer):
         if isinstance(self.core, PushedConsumerCore):
             self.core.touch(stored)
 
-    def note_progress(self, progress: PartitionProgress, base: int) -> None:
+    def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
         failures = self._groups.machine.failures.get(self.declared.group)
         known = [*self._errors, *self._unreported, *(failures.in_broker if failures else ())]
@@ -227,7 +227,7 @@ class KafkaConsumer(GroupConsumer):
             if self._unreported:
                 self._has_updates.set()
 
-    async def _report(self) -> None:
+    async def _send_failure_updates(self) -> None:
         while True:
             await self._has_updates.wait()
             self._has_updates = trio.Event()
@@ -242,7 +242,7 @@ class KafkaConsumer(GroupConsumer):
             await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL)
 
     async def _store_dead_letter(self, letter: DeadLetter, session: NodeSession) -> bool:
-        """Also have the dead letter listed, before the event's offset can be committed."""
+        """Store a dead letter, and report it to the cluster before its offset can be committed."""
         if not await super()._store_dead_letter(letter, session):
             return False
         position = letter.stored.position
@@ -336,7 +336,7 @@ class _Membership:
                 actions.commits.append(
                     consumer.cluster.topic_partition(partition, *to_commit(progress, base))
                 )
-                consumer.note_progress(progress, base)
+                consumer.queue_failure_updates(progress, base)
         if session.lost:  # Cancelled handlers leave the core in an undefined state.
             raise _MembershipLostError
         if actions.commits:
@@ -382,7 +382,7 @@ class _Poller:
         self._token = trio.lowlevel.current_trio_token()
         self._paused: set[Partition] = set()
         self._rebalances = 0
-        """The number of callbacks so far."""
+        """The number of assignments and revocations so far."""
         self._next: dict[Partition, int] = {}
         """The offset that should come next in each assigned partition."""
         self._is_lost = False
@@ -446,7 +446,7 @@ class _Poller:
     def _receive(self, consumer: Consumer, timeout: float) -> _Batch:
         batch = _Batch()
         messages: list[Any] = [first] if (first := consumer.poll(timeout)) is not None else []
-        if messages:
+        if messages:  # Unlike `cluster.poll`, this must notice a rebalance between the two calls.
             rebalances = self._rebalances
             messages += consumer.consume(limits.EVENTS_PENDING, 0)
             if rebalances != self._rebalances:
@@ -456,11 +456,10 @@ class _Poller:
         for message in messages:
             error = message.error()
             if error is None or error.code() == KafkaError._PARTITION_EOF:
-                topic = message.topic().removeprefix(self._cluster.url.prefix)
-                partition = topic, message.partition()
+                partition = self._cluster.topic_of(message), message.partition()
                 events = batch[partition][0] if partition in batch else []
                 if (offset := message.offset()) != self._next.get(partition, offset):
-                    self._on_jump(consumer, partition, offset)
+                    self._handle_offset_jump(consumer, partition, offset)
                 self._next[partition] = offset + (error is None)
                 if error is None:
                     events.append(self._cluster.event_of(message, self._hint))
@@ -474,7 +473,7 @@ class _Poller:
                 self._call(self._member.report, f"event.backend: {problem}")
         return batch
 
-    def _on_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
+    def _handle_offset_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Handle an unexpected offset. Compaction and transactions leave harmless gaps."""
         name, expected = self._cluster.topic_partition(partition), self._next[partition]
         if offset < expected:

@@ -73,8 +73,9 @@ class KafkaProducer:
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
         self._is_down = False
-        self._outage: tuple[float, str] = -inf, ""
-        """Until when callers fail without another probe, and the error of the last one."""
+        self._probe_at = -inf
+        """During an outage, callers fail with `_probe_error` until the next probe is due."""
+        self._probe_error = ""
         self._finished: dict[Scheduler, list[Waiter[None]]] = {}
         """The callers that the polling thread has yet to wake, by event loop."""
 
@@ -131,15 +132,16 @@ class KafkaProducer:
         """Wait until Kafka is reachable and has the topics. Callers proceed in order."""
         async with self._preparing:
             if self._is_down:
-                if self._clock.now() >= self._outage[0]:
+                if self._clock.now() >= self._probe_at:
                     try:
                         await self._cluster.run(self._cluster.probe, 2 * PROBE_STEP)
                         self._is_down = False
                     except MicroosError as error:
-                        self._outage = self._clock.now() + PROBE_STEP, str(error)
+                        self._probe_at = self._clock.now() + PROBE_STEP
+                        self._probe_error = str(error)
                 if self._is_down:
                     raise UnavailableError(
-                        f"event.backend: {self._outage[1]}; check that Kafka is running",
+                        f"event.backend: {self._probe_error}; check that Kafka is running",
                         reason="connection_lost",
                     )
             if len(self._topics) > limits.TOPIC_CACHE_SIZE:
@@ -178,8 +180,7 @@ class KafkaProducer:
 
     def _on_delivery(self, deliveries: _Deliveries, index: int, error: Any, message: Any) -> None:
         if error is None:
-            topic = message.topic().removeprefix(self._cluster.url.prefix)
-            base = base_position(topic, message.partition())
+            base = base_position(self._cluster.topic_of(message), message.partition())
             deliveries.positions[index] = base + (message.offset() or 0)
         elif deliveries.error is None or error.code() < 0:  # A local error is uncertain.
             deliveries.error = error

@@ -64,8 +64,11 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
         pending, position = pending[: len(pending) // 2], pending[len(pending) // 2].position - 1
 
 
-def from_commit(offset: int, text: str | None, base: int, number: int = 0) -> PartitionProgress:
-    """Reverse `to_commit`. An offset that another consumer or a tool committed stands alone."""
+def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
+    """Reverse `to_commit`, leaving the partition number at 0.
+
+    If another kind of consumer or a tool committed the offset, its metadata is ignored.
+    """
     first = base + offset
     if text and text.startswith(MARK):
         with suppress(*DECODE_ERRORS, ValueError, zlib.error):
@@ -76,8 +79,8 @@ def from_commit(offset: int, text: str | None, base: int, number: int = 0) -> Pa
                 for each in accumulate(found.gaps)
             )
             position = first + found.position
-            return PartitionProgress(number, position, pending, found.crashes, found.is_released)
-    return PartitionProgress(number, first - 1, releases=True)
+            return PartitionProgress(0, position, pending, found.crashes, found.is_released)
+    return PartitionProgress(0, first - 1, releases=True)
 
 
 def without_expired(progress: PartitionProgress, first: int) -> tuple[PartitionProgress, int]:
@@ -127,4 +130,4 @@ class PushedConsumerCore(ConsumerCore):
         return self._bytes
 
     def _evict_successors(self, *_: object) -> None:
-        pass
+        """Keep the events that are queued behind a failed one, because they can't be reread."""

@@ -61,7 +61,7 @@ def scan(
                 error = message.error()
                 if error is not None and error.code() != KafkaError._PARTITION_EOF:
                     raise KafkaException(error)
-                partition = message.topic().removeprefix(cluster.url.prefix), message.partition()
+                partition = cluster.topic_of(message), message.partition()
                 if (offsets := ranges.get(partition)) is not None:
                     deadline = monotonic() + 2 * TIMEOUT
                     if error is None and message.offset() in offsets:
