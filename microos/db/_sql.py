@@ -125,7 +125,8 @@ class SQLBackend(SQLConnections):
 
     def identify(self, proposed: str) -> str:
         if self._file_identity() != self._file:
-            self.close()  # The file was deleted or replaced, and open connections would keep it.
+            # The file was deleted or replaced, and open connections would keep it.
+            self.engine.dispose()
         with self.diagnosing():
             try:
                 row = self.read(ID_TABLE, "id")

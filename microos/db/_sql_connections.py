@@ -97,6 +97,7 @@ class SQLConnections:
         self.kind = self.url.get_backend_name()
         self.is_in_memory = self.kind == "sqlite" and self.url.database in (None, ":memory:")
         self._enables_wal = enables_wal
+        self._is_closed = False
         # Serialize writes in-process, because SQLite's busy handler is unfair and can starve
         # writers.
         self._writing: AbstractContextManager[object] = (
@@ -176,7 +177,7 @@ class SQLConnections:
         except sa.exc.DBAPIError as error:
             raise error.orig or error from None  # The wrapper's message quotes the parameters.
         finally:
-            if pool is not self.engine.pool:  # `close` has retired this pool.
+            if self._is_closed or pool is not self.engine.pool:
                 pool.dispose()
 
     @contextmanager
@@ -230,8 +231,12 @@ class SQLConnections:
         return RejectedError if isinstance(error, rejected) else None
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when they are returned."""
-        self.engine.dispose()
+        """Close the idle connections now, and the others when they are returned.
+
+        That includes connections that an abandoned thread, such as a probe, opens later.
+        """
+        self._is_closed = True
+        self.engine.pool.dispose()
 
 
 def _parse_url(given: str | sa.URL) -> sa.URL:

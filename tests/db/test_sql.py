@@ -86,6 +86,8 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     with cursor_of(backend) as cursor:
         backend.close()
         cursor.execute("SELECT 1")
+    with cursor_of(backend) as cursor:  # A thread that was abandoned at shutdown may connect late.
+        cursor.execute("SELECT 1")
     assert all(not each.open if backend.kind == "mysql" else each.closed for each in connections)
 
 
