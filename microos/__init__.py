@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from microos.service._remote import remote
     from microos.service._service import Service
 
-__version__ = "0.12.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "Call",
