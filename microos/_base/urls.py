@@ -23,7 +23,7 @@ _SECRET_PARAMETER = (
 
 
 def redact_urls(text: str) -> str:
-    """Redact the userinfo and secret query parameters of all URLs and request paths in a text."""
+    """Redact the userinfo and secret query parameters of all URLs and request paths in `text`."""
     if "://" in text:
         text = re.sub(_USERINFO, f"://{REDACTED}@", text)
     return re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text) if "?" in text or "#" in text else text

@@ -54,6 +54,7 @@ from microos.errors import (
     SettingsError,
     UnavailableError,
 )
+from microos.gossip.diagnostics import MemberReaped
 from microos.log._output import log_node_event
 from microos.service import _current as current
 from microos.service._service import Service
@@ -202,6 +203,8 @@ def _make_observer(observe: Callable[[str, object], None] | None) -> Callable[[s
         found = converter.record_of(source, event)
         if found is not None:
             log_node_event(found, emit=observe is None)
+        elif isinstance(event, MemberReaped):
+            converter.forget(event.node_id)
 
     return report
 

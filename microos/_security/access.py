@@ -529,7 +529,7 @@ async def _already_loaded(timeout: float) -> None:
     pass
 
 
-async def _not_renewed(refused: str, deadline: float) -> str:
+async def _not_renewed(rejected: str, deadline: float) -> str:
     return ""
 
 

@@ -4,6 +4,8 @@
 
 A diagnostic event is logged only if its class declares `_logged_as = (level, event_name)`. The
 event name is declared explicitly so that renaming the class doesn't break operators' log searches.
+If the severity depends on the event's fields, a `_log_level` property returns the actual level, or
+None to suppress the record.
 """
 
 from __future__ import annotations
@@ -47,14 +49,13 @@ def record(level: str, event: str, fields: dict[str, Any]) -> LogRecord:
 
 
 def record_of(source: str, event: object) -> LogRecord | None:
-    """Return the log record for a diagnostic event, or None if its type isn't logged."""
+    """Return the log record for a diagnostic event, or None if it isn't logged."""
     logged_as = getattr(event, "_logged_as", None)
     if logged_as is None or not isinstance(event, msgspec.Struct):
         return None
     level, name = logged_as
-    # Downgrade data loss events to `info` if no application data was affected.
-    level = level if getattr(event, "application_data", True) else "info"
-    return record(level, f"{source}.{name}", _fields(event))
+    level = getattr(event, "_log_level", level)
+    return None if level is None else record(level, f"{source}.{name}", _fields(event))
 
 
 class DiagnosticConverter:
@@ -64,7 +65,7 @@ class DiagnosticConverter:
         self._names: dict[str, str] = {}
 
     def record_of(self, source: str, event: object) -> LogRecord | None:
-        """Return the log record for a diagnostic event, or None if its type isn't logged."""
+        """Return the log record for a diagnostic event, or None if it isn't logged."""
         found = record_of(source, event)
         if found is None:
             return None
@@ -77,6 +78,10 @@ class DiagnosticConverter:
         return LogRecord(
             found.level, found.event, {k: self._resolve_names(v) for k, v in fields.items()}
         )
+
+    def forget(self, node_id: str) -> None:
+        """Discard the name of a node that has been removed from the member table."""
+        self._names.pop(node_id, None)
 
     def _resolve_names(self, value: Any) -> Any:
         if isinstance(value, list):

@@ -489,7 +489,7 @@ class Gossip:
         # End the post-stall grace period early once a ping sent after the stall is acknowledged. By
         # then, every packet that arrived during the stall has been read from the socket.
         self._state.settle_seq = self._state.seq
-        self._state.out.emit(diagnostics.GossipStalled(gap))
+        self._state.out.emit(diagnostics.GossipStalled(round(gap, 3)))
 
     def _start(self, now: float) -> None:
         self._prober.start(now)

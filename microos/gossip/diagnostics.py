@@ -5,6 +5,13 @@ import msgspec
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.members import MemberState
 
+LONG_STALL = 2.0
+"""Seconds from which a stall is logged as a warning.
+
+This is half of the default suspicion timeout. Shorter stalls are routine while a process is
+starting, because its imports hold the GIL.
+"""
+
 
 class MemberJoined(msgspec.Struct, frozen=True, gc=False):
     """A new member has joined the cluster, or a member that had left has rejoined it."""
@@ -148,6 +155,10 @@ class GossipStalled(msgspec.Struct, frozen=True, gc=False):
 
     gap: float
     """Length of the stall, in seconds."""
+
+    @property
+    def _log_level(self) -> str:
+        return "warning" if self.gap >= LONG_STALL else "info"
 
 
 class DigestRepaired(msgspec.Struct, frozen=True, gc=False):

@@ -445,8 +445,8 @@ class AntiEntropy:
         if now < self._rate_limit_until - TRANSFER_BURST:
             self._throttled.append(transfer)
             return False
-        pause = limits.KV_PAGE_BYTES / self._settings.transfer_rate
-        self._rate_limit_until = max(self._rate_limit_until, now) + pause
+        duration = limits.KV_PAGE_BYTES / self._settings.transfer_rate
+        self._rate_limit_until = max(self._rate_limit_until, now) + duration
         return True
 
     def fetched(self, entries: int, size: int) -> None:

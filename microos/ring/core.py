@@ -436,7 +436,7 @@ class StoreCore:
 
     def _take_number(self, now: float) -> int:
         self.now = now
-        self._number += 1
+        self._number += 1  # `_next_number`, inlined because every operation starts here.
         return self._number
 
     @property

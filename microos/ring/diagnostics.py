@@ -42,6 +42,11 @@ class ReplicasLost(msgspec.Struct, frozen=True):
     application_data: bool = True
     """False if no owner has reported application data. Set by the observing node."""
 
+    @property
+    def _log_level(self) -> str | None:
+        # Every full restart empties the ring, and `OwnersDecommissioned` already records that.
+        return "error" if self.application_data else None
+
 
 class OwnersDecommissioned(msgspec.Struct, frozen=True):
     """These owners were confirmed to be permanently dead, or were force-removed by an operator."""
@@ -52,6 +57,10 @@ class OwnersDecommissioned(msgspec.Struct, frozen=True):
     owners: tuple[ReplicaOwner, ...]
     application_data: bool = True
     """False if no owner has reported application data. Set by the observing node."""
+
+    @property
+    def _log_level(self) -> str:
+        return "warning" if self.application_data else "info"
 
 
 class RingPaused(msgspec.Struct, frozen=True):
@@ -69,7 +78,7 @@ class RingResumed(msgspec.Struct, frozen=True):
 
 
 class RingRemovalsHeld(msgspec.Struct, frozen=True):
-    """Automatic removal of dead members is suspended because too many have failed at once."""
+    """Automatic removal of dead members is suspended because too many have failed together."""
 
     _logged_as = ("warning", "removals_held")
 

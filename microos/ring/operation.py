@@ -8,8 +8,8 @@
 R and W are the read and write quorum sizes.
 
 If an owner reports that the slot's ownership has changed, the operation waits for the newer ring
-and then restarts. Requests are idempotent, so an unanswered request is retried for as long as the
-owner is up.
+and then restarts. Requests are idempotent, so a request without a response is retried for as long
+as the owner is up.
 """
 
 from __future__ import annotations

@@ -50,10 +50,8 @@ class QuorumTracker:
         if len(replica_sets) == 1:
             self._masks = [(1 << len(owners)) - 1]
         else:
-            self._masks = [
-                sum(1 << owners.index(owner) for owner in index) for index in replica_sets
-            ]
-        self._needed = [quorum_size(len(index)) for index in replica_sets]
+            self._masks = [sum(1 << owners.index(owner) for owner in each) for each in replica_sets]
+        self._needed = [quorum_size(len(each)) for each in replica_sets]
         self._yes = [0] * len(replica_sets)
         self._no = [0] * len(replica_sets)
 

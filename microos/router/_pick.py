@@ -41,7 +41,7 @@ from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import u64
 from microos._base.types import NodeId, RandomSource
-from microos.rpc.messages import LoadReport
+from microos.rpc.messages import DRAINING, LoadReport
 
 CANDIDATES_MAX = 32
 SHORTLIST_RECENT = 16
@@ -73,9 +73,6 @@ LATE_FACTOR = 10.0
 
 SUSPICION_BACKOFF = Backoff(1.0, 30.0, jitter=(0.5, 1.5))
 """The backoff that determines how long an instance remains suspect after a failure."""
-
-DRAINING = 1
-"""The bit in `LoadReport.flags` that means the callee is rejecting new calls."""
 
 DRAIN_WAIT = 10.0
 """Seconds for which a draining instance is avoided. Most shutdowns complete within this time."""

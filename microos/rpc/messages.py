@@ -118,6 +118,9 @@ CONSOLE = 64
 DEPTH_SHIFT = 8
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 
+DRAINING = 1
+"""The bit in `LoadReport.flags` that is set while the callee rejects new calls."""
+
 INTERNAL_PREFIX = "microos."
 """The prefix of the endpoints that microos itself serves."""
 
@@ -135,7 +138,7 @@ class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cap: Count = 1
     """The number of calls that the service can run in parallel."""
     flags: Count = 0
-    """Status flags. The lowest bit is set if the callee is draining."""
+    """Status flags, of which only `DRAINING` is defined."""
 
 
 class HandlerResponse(msgspec.Struct, frozen=True):

@@ -122,10 +122,15 @@ def test_the_ring_accepts_a_node_whose_incarnation_went_backwards(
 
 
 @pytest.mark.parametrize(
-    ("durable", "levels"), [(True, {"info"}), (False, {"warning", "error"})], ids=["disk", "memory"]
+    ("durable", "levels"),
+    [
+        (True, {"ring.owners_decommissioned": "info"}),
+        (False, {"ring.owners_decommissioned": "warning", "ring.replicas_lost": "error"}),
+    ],
+    ids=["disk", "memory"],
 )
 def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
-    durable: bool, levels: set[str]
+    durable: bool, levels: dict[str, str]
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -148,7 +153,9 @@ def test_a_full_restart_is_logged_as_a_loss_only_if_data_was_in_memory(
             OwnersDecommissioned,
         }
         assert {
-            line.level for diagnostic in diagnostics if (line := record_of("ring", diagnostic))
+            line.event: line.level
+            for diagnostic in diagnostics
+            if (line := record_of("ring", diagnostic))
         } == levels
 
     run_cluster(scenario, 3, seed=1)

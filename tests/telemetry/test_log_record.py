@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from microos._base.types import BootId, NodeId, Revision
-from microos._telemetry.log_record import record_of
+import pytest
+
+from microos._base.types import Address, BootId, NodeId, Revision
+from microos._node.open import _make_observer
+from microos._telemetry.log_record import NAMES_MAX, record_of
+from microos.gossip.diagnostics import GossipStalled, MemberDied, MemberJoined, MemberReaped
 from microos.raft.diagnostics import ConfigurationChanged
 from microos.raft.entry import Configuration
 from microos.ring.diagnostics import ReplicasLost
@@ -26,3 +30,28 @@ def test_long_lists_are_truncated_and_owners_are_written_as_nodes() -> None:
     line = str(record_of("ring", diagnostic))
 
     assert "slots=0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,+1008 owners=a " in line
+
+
+@pytest.mark.parametrize(("gap", "level"), [(0.6, "info"), (2.0, "warning")])
+def test_only_a_long_stall_is_a_warning(gap: float, level: str) -> None:
+    found = record_of("gossip", GossipStalled(gap))
+
+    assert found is not None
+    assert (found.event, found.level) == ("gossip.stalled", level)
+
+
+def test_nodes_are_still_logged_by_name_after_many_workers_have_been_recycled(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    observe, address = _make_observer(None), Address("127.0.0.1", 7946)
+    observe("gossip", MemberJoined(NodeId("first"), "daemon", address))
+    for number in range(NAMES_MAX):
+        observe("gossip", MemberJoined(NodeId(str(number)), "recycled", address))
+        observe("gossip", MemberReaped(NodeId(str(number))))
+    observe("gossip", MemberJoined(NodeId("last"), "worker", address))
+    caplog.clear()
+
+    for node_id in ("first", "last"):
+        observe("gossip", MemberDied(NodeId(node_id), BootId(1), refused=True))
+
+    assert [line.split()[1] for line in caplog.messages] == ["node=daemon", "node=worker"]

@@ -263,9 +263,8 @@ class AdmissionController:
                 )
                 return
             except ConflictError as error:
+                # A version conflict is retryable: it only means that a node joined concurrently.
                 if error.reason != "version" or self._clock.now() >= deadline:
-                    # A version conflict is retryable: it only means that a node joined
-                    # concurrently.
                     raise
 
     def _new_key(self) -> bytes:
@@ -360,11 +359,13 @@ class AdmissionController:
                 elif self._log.leads() and self._is_key_old():
                     await self.rotate(COMMIT_TIMEOUT, with_secret=False)
                 elif self._log.leads() and (
-                    gone := self.registry.remaining().keys() & self._long_absent()
+                    departed := self.registry.remaining().keys() & self._long_absent()
                     | self._exited_clients()
                 ):
                     await self._log.execute(
-                        MemberRegistry, RemoveMembers(tuple(sorted(gone))), timeout=COMMIT_TIMEOUT
+                        MemberRegistry,
+                        RemoveMembers(tuple(sorted(departed))),
+                        timeout=COMMIT_TIMEOUT,
                     )
                 elif not (had_leader or self._has_leader_contact()):
                     await self._fetch_keys()

@@ -19,12 +19,16 @@ from microos._cluster.calls.peer import CallPeer
 from microos._cluster.calls.streams import ItemSender
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
-from microos.rpc.messages import COMMAND, DEPTH_SHIFT, STREAMS, HandlerResponse, LoadReport
+from microos.rpc.messages import (
+    COMMAND,
+    DEPTH_SHIFT,
+    DRAINING,
+    STREAMS,
+    HandlerResponse,
+    LoadReport,
+)
 
 HandlerResult = bytes | HandlerResponse | MicroosError
-
-DRAINING = 1
-"""The `LoadReport` flag indicating that this node no longer accepts service calls."""
 
 
 @dataclass(eq=False, repr=False)

@@ -41,8 +41,8 @@ CONFIRM = "microos.epoch"
 """The endpoint that returns a member's `InitialCluster`, confirmed by a majority."""
 
 SKIPPED_EPOCHS_MAX = 1 << 16
-"""The maximum number of epochs that a node skips at once, which prevents a faulty member from
-exhausting the epoch numbers.
+"""The maximum number of epochs that a node skips in one step, which prevents a faulty member
+from exhausting the epoch numbers.
 """
 
 LEADERLESS_TIMEOUT = 5.0
