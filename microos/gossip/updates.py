@@ -468,14 +468,18 @@ class UpdateHandler:
         return suspicion is None or now - suspicion.since < suspicion.base / 2
 
     def _add_tombstone(self, update: DeadUpdate | LeftUpdate, now: float) -> bool:
-        """Mark a member as dead or left, and return whether that changed the table."""
+        """Mark a member as dead or left, and return whether to pass the news on.
+
+        A node that has removed a tombstone can't tell it from news. One that is about to be removed
+        must therefore not be gossiped, or the nodes would keep reintroducing it to each other.
+        """
         state = MemberState.DEAD if isinstance(update, DeadUpdate) else MemberState.LEFT
         ttl = self._state.settings.reconnect_timeout
         if update.age >= ttl:
             return False
         entry = self._state.table.entries.get(update.node_id)
         if entry is None:
-            entry = self._add_unknown(update.node_id, now)
+            entry = self._add_unknown(update.node_id, now) if update.age < ttl / 2.0 else None
             if entry is None:
                 return False
         unknown = entry.incarnation < 0
@@ -515,7 +519,7 @@ class UpdateHandler:
         elif state is MemberState.LEFT and was is not MemberState.LEFT and not unknown:
             self._state.out.emit(diagnostics.MemberLeft(entry.node_id))
         self._bound_tombstones()
-        return True
+        return entry.node_id in self._state.table.entries
 
     def _revive(self, entry: MemberEntry) -> None:
         self._prober.schedule.added(entry.node_id)

@@ -7,9 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.gossip import diagnostics
+from microos._base.types import Incarnation, NodeId
+from microos.gossip import diagnostics, updates
 from microos.gossip.core import Gossip
 from microos.gossip.members import MemberState
+from microos.gossip.messages import GossipSender, LeftUpdate
 from microos.settings import GossipSettings
 from tests.gossip.network import Process, Simulation, address, alive, member, present
 
@@ -382,3 +384,54 @@ def test_running_nodes_agree_after_any_faults(
 
     assert sim.agree(), {p.me.node_id: alive(p) for p in sim.running}
     assert sim.same()
+
+
+def recycle(sim: Simulation, names: list[str]) -> None:
+    """Start workers with new node IDs, and let them leave together."""
+    workers = [sim.start(100 + k, seeds=[0], node=name) for k, name in enumerate(names)]
+    sim.run(0.5)
+    for worker in workers:
+        sim.do(worker, Gossip.leave)
+    sim.run(0.3)
+    for worker in workers:
+        sim.crash(worker)
+
+
+def assert_no_tombstone_circulates(sim: Simulation) -> None:
+    sim.run(1.0)
+    reaped = len(sim.diagnostics(diagnostics.MemberReaped))
+    sim.run(1.0)
+    assert len(sim.diagnostics(diagnostics.MemberReaped)) == reaped
+    assert sim.agree()
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("remaining", [0.004, 0.005, 0.006, 0.1])
+def test_tombstone_that_a_new_member_receives_just_before_it_expires_dies_out(
+    remaining: float,
+) -> None:
+    sim = Simulation(1, settings=GossipSettings(reconnect_timeout=20.0))
+    sim.cluster(5)
+    recycle(sim, ["worker"])
+
+    sim.run(20.0 - 0.3 - remaining)
+    sim.start(9, seeds=[0])
+
+    assert_no_tombstone_circulates(sim)
+
+
+@pytest.mark.sim
+def test_tombstone_that_is_too_old_for_full_tables_dies_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(updates, "TOMBSTONES_MIN", 24)
+    sim = ready(5)
+    for batch in range(9):
+        recycle(sim, [f"worker-{batch}-{k}" for k in range(3)])
+    receiver, stale = sim.running[:2]
+    evicted = LeftUpdate(NodeId("old"), Incarnation(1), age=3600.0)
+    sender = GossipSender(stale.me.boot, stale.me.address)
+
+    sim.do(receiver, lambda core, now: core.receive(evicted, sender, now))
+
+    assert_no_tombstone_circulates(sim)
