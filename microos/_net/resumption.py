@@ -310,8 +310,8 @@ class ConnectionWatchdog:
         self._is_dialing = False
         self._is_requesting = False
         """Whether our own `ResumeRequest` is outstanding."""
-        self._accepted: HandshakeConnection | None = None
-        """The replacement that we have accepted, until the peer commits to it."""
+        self._accepted: dict[int, HandshakeConnection] = {}
+        """The replacements that we have accepted, by generation, until the peer commits to one."""
         self._generation = 0
         self._stalls: set[tuple[str, int]] = set()
         """The direction and offset of each stall that led to the last replacement we accepted."""
@@ -418,7 +418,7 @@ class ConnectionWatchdog:
     async def _request(self, new: HandshakeConnection, hello: Hello) -> None:
         """Ask the peer whether to continue on a new connection, and act on its verdict."""
         replay, generation = self._replay, self._generation
-        if not self.is_waiting() or self._accepted is not None:
+        if not self.is_waiting() or self._accepted:
             return
         if hello.boot != self.connection.boot:
             self.connection.abort()
@@ -436,7 +436,7 @@ class ConnectionWatchdog:
             self._switch(new, response.received)
         elif response.verdict == "stalled":
             self._abort_stalled()
-        elif response.verdict == "unknown" and self._accepted is None and not self._is_receiving():
+        elif response.verdict == "unknown" and not self._accepted and not self._is_receiving():
             # The peer doesn't know a new link either until its `UseLink` has arrived.
             age = self._clock.now() - self._opened_at
             if replay.received or age > 2 * self._watchdogs.dial_timeout:
@@ -455,19 +455,20 @@ class ConnectionWatchdog:
             self._abort_stalled()
         if verdict != "resume" or self._watchdogs.nursery is None:
             return response
-        if self._accepted is not None:
-            self._accepted.stream.abort()
-        self._accepted, new.is_handed_over = new, True
+        if abandoned := self._accepted.get(request.generation):
+            abandoned.stream.abort()
+        self._accepted[request.generation], new.is_handed_over = new, True
         self._watchdogs.nursery.start_soon(self._await_commit, new, response, request)
         return b""
 
     def _verdict(self, request: ResumeRequest) -> ResumeVerdict:
-        is_current = request.generation == self._generation
+        # The peer is ahead of us if a replacement was dropped before its `COMMIT` reached us.
+        is_current = 0 <= request.generation - self._generation < limits.REPLACED_STREAMS_MAX
         # If both ends have asked, the request of the lower boot ID wins.
         if self._is_requesting and (self._links.me().boot < self.connection.boot or not is_current):
             return "wait"
         if not is_current:
-            return "unknown" if self._accepted is None else "wait"
+            return "wait" if self._accepted else "unknown"
         stalls = self._find_stalls(request)
         has_gap = request.start > self._replay.received or self._replay.start > request.received
         if stalls and has_gap:
@@ -496,13 +497,16 @@ class ConnectionWatchdog:
                 await new.stream.send_all(response)
                 is_committed = await new.stream.receive_some(len(COMMIT)) == COMMIT
         finally:
-            if self._accepted is new:
-                self._accepted = None
-            if not is_committed or request.generation != self._generation:
+            if self._accepted.get(request.generation) is new:
+                del self._accepted[request.generation]
+            if not is_committed or request.generation < self._generation:
                 is_committed = False
                 new.stream.abort()
         if is_committed:
-            self._stalls = stalls
+            for skipped in range(self._generation, request.generation):
+                if dropped := self._accepted.pop(skipped, None):
+                    dropped.stream.abort()
+            self._stalls, self._generation = stalls, request.generation
             self._switch(new, request.received)
 
     # Shared by both ends.

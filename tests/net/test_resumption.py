@@ -11,7 +11,8 @@ from trio.testing import MockClock
 from microos._base import limits
 from microos._base.types import NodeId
 from microos._net.diagnostics import ConnectionStalled
-from microos._net.resumption import OFFSET_SIZE, ReplayBuffer
+from microos._net.handshake import HandshakeConnection, ResumeRequest
+from microos._net.resumption import OFFSET_SIZE, PROBE_WAIT, ConnectionWatchdog, ReplayBuffer
 from microos._net.wire import Channel
 from tests.net.nodes import Node, Simulation, until
 
@@ -60,6 +61,33 @@ async def test_an_idle_link_is_replaced_even_if_only_one_direction_is_dropped(
     await trio.sleep(30.0)
 
     assert a.count("replaced") == 1
+    assert a.losses == b.losses == []
+
+
+@pytest.mark.parametrize("lost_commits", [1, 2])
+async def test_a_replacement_that_is_dropped_before_its_commit_arrives_is_replaced_in_turn(
+    sim: Simulation, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, lost_commits: int
+) -> None:
+    a, b = await linked(sim)
+    sim.network.rejected.add(("b", "a"))
+    accept = ConnectionWatchdog.accept
+
+    async def drop_and_accept(
+        watchdog: ConnectionWatchdog, new: HandshakeConnection, request: ResumeRequest
+    ) -> bytes:
+        if request.generation < lost_commits:
+            sim.network.drop_connections("a", "b", acknowledged=True)
+        return await accept(watchdog, new, request)
+
+    monkeypatch.setattr(ConnectionWatchdog, "accept", drop_and_accept)
+
+    sim.network.drop_connections("a", "b", acknowledged=True)
+    a.send(b, b"first")
+    b.send(a, b"second")
+    await trio.sleep(PROBE_WAIT)
+
+    assert (b.bodies, a.bodies) == ([b"first"], [b"second"])
+    assert (a.count("replaced"), b.count("replaced")) == (lost_commits + 1, 1)
     assert a.losses == b.losses == []
 
 
