@@ -9,6 +9,7 @@
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
 #   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
 #   make chaos [SECONDS=n SEED=n]     real members and clients under faults and deployments; checks their histories
+#   make soak [MINUTES=60]            the example shop under load, restarts and kills; checks for leaks and lost orders
 #   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures only the README's speed chart, and redraws it
@@ -19,7 +20,7 @@
 
 # macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
 
-.PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos fuzz bench chart scale docs site
+.PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos soak fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
@@ -121,6 +122,9 @@ sim: $(READY)
 chaos: $(READY)
 	-tests/servers/fetch nftables
 	$(BIN)/python -m tests.chaos $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
+
+soak: $(READY)
+	$(BIN)/python -m tests.soak $(if $(MINUTES),--minutes $(MINUTES))
 
 fuzz: $(READY)
 	$(BIN)/python -m tests.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))

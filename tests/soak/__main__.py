@@ -1,0 +1,91 @@
+"""The soak test: the example shop under steady load, restarts and kills (`make soak`).
+
+    customers ─ HTTP ─▶ gateway ─────────────▶ steady   second   third     members, each with
+                        two recycled workers   (never restarted)           all three services
+
+Every five minutes, the Raft leader is killed, the other members and the gateway are restarted one
+after another, a worker is killed, and a follower is killed. If the steady member is the leader, it
+is first suspended until it loses that role. `verdict.py` says what must hold at the end.
+
+The samples, the result and the logs are left in `build/soak`. A run of at least an hour also saves
+its result in `benchmarks/results`. Much shorter runs usually fail, because buffers are still
+filling. The measurements come from /proc, so this needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import shutil
+import signal
+import sys
+from operator import attrgetter
+from pathlib import Path
+
+import microos
+from tests.soak import chart, cluster, load, records
+from tests.soak.run import soak
+from tests.soak.verdict import Run
+
+ROOT = Path(__file__).parents[2]
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.soak", description="Soak test the shop.")
+    add = parser.add_argument
+    add("--minutes", type=float, default=60.0, help="how long the load runs (default: 60)")
+    add("--rate", type=float, default=10.0, help="requests per second (default: 10)")
+    add("--port", type=int, default=14100, help="the first of four ports (default: 14100)")
+    add("--folder", type=Path, default=ROOT / "build/soak", help="where to put samples and logs")
+    add("--check", type=Path, metavar="FILE", help="only judge and plot the samples in this file")
+    options = parser.parse_args()
+    samples: Path = options.check or options.folder.resolve() / "samples.jsonl"
+    if not options.check:
+        if not cluster.PROC.is_dir():
+            parser.error("the soak test needs Linux, because it reads /proc")
+        shutil.rmtree(samples.with_name("shop"), ignore_errors=True)
+        samples.parent.mkdir(parents=True, exist_ok=True)
+        samples.write_bytes(b"")
+        for number in STOP_SIGNALS:
+            signal.signal(number, _interrupt)
+        soak(_setup(options.minutes, options.rate), samples, options.port)
+
+    run = Run(records.read(samples))
+    report = run.report()
+    print(report, end="")
+    is_full = run.setup.minutes >= 60 and run.books is not None
+    for folder in [samples.parent, *[ROOT / "benchmarks/results"] * is_full]:
+        (folder / "soak.txt").write_text(report, encoding="utf-8")
+        (folder / "soak.svg").write_text(chart.render(run), encoding="utf-8")
+    return 1 if run.failures() else 0
+
+
+def _interrupt(number: int, frame: object) -> None:
+    """Abort the run, and ignore further signals so that they can't abort the cleanup."""
+    for each in STOP_SIGNALS:
+        signal.signal(each, signal.SIG_IGN)
+    sys.exit(128 + number)
+
+
+def _setup(minutes: float, rate: float) -> records.Setup:
+    defaults = microos.Settings.local()
+    shortened = [
+        f"{name} = {value} (default {attrgetter(name)(defaults):.0f})"
+        for name, value in cluster.SHORTENED.items()
+    ]
+    shortened += [
+        f"event retention = {load.EVENT_RETENTION} s (default one day)",
+        f"the shop's review mail is sent after {load.REVIEW_DELAY} s (default three days)",
+        f"the shop's reservations are settled after {load.RESERVATION_AGE} s (default nightly)",
+    ]
+    environment = (
+        f"microos {microos.__version__}, Python {platform.python_version()}, "
+        f"{platform.system()}, {os.cpu_count()} cores"
+    )
+    return records.Setup(minutes, rate, environment, shortened)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

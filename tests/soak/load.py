@@ -1,0 +1,189 @@
+"""The customers, who send HTTP requests, and the bookkeeper, who checks what became of them."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import random
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
+from typing import Any
+
+from tests.soak.cluster import ShopProcess
+from tests.soak.records import Books, Purchase, mail_ids
+
+CUSTOMERS = [f"customer{number}@example.com" for number in range(10)]
+PASSWORD = "a soak test's password"
+ITEMS = [f"item{number}" for number in range(20)]
+INITIAL_STOCK = 100_000_000
+
+REQUEST_TIMEOUT = 20.0
+
+LOGIN_INTERVAL = 30.0
+"""Seconds between logins. The customers take turns, well before their tokens expire."""
+
+BURST = 8
+"""The number of extra orders that are sent just before a kill."""
+
+RESERVATION_AGE = 30
+"""Seconds after which a reservation is settled, which is longer than any request can take."""
+
+REVIEW_DELAY = 10
+EVENT_RETENTION = 300
+
+
+class RequestFailedError(Exception):
+    """The gateway responded with an error status."""
+
+
+class Customers:
+    """Sends requests without retrying them, each on a new connection as a proxy would."""
+
+    def __init__(self, gateway: ShopProcess) -> None:
+        self._address = gateway.address
+        self._pool = ThreadPoolExecutor(max_workers=512)
+        self._tokens: dict[str, str] = {}
+        self._order_numbers = itertools.count(1)
+        self._unanswered: set[Future[None]] = set()
+        self.outcomes: deque[tuple[float, str]] = deque()
+        """The latency in milliseconds and the error, if any, of each request not yet sampled."""
+        self.acknowledged: list[Purchase] = []
+        self.uncertain: list[Purchase] = []
+
+    def request(self, path: str, customer: str = "", body: object = None) -> Any:
+        headers = {"Content-Type": "application/json"}
+        if customer:
+            headers["Authorization"] = f"Bearer {self._tokens[customer]}"
+        method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
+        connection = HTTPConnection(self._address, timeout=REQUEST_TIMEOUT)
+        try:
+            connection.request(method, path, data, headers)
+            response = connection.getresponse()
+            content = response.read()
+        finally:
+            connection.close()
+        if response.status >= 300:
+            raise RequestFailedError(f"{method} {path}: {response.status} {content[:300]!r}")
+        return json.loads(content)
+
+    def sign_up(self) -> None:
+        for customer in CUSTOMERS:
+            self.request("/signup", body={"email": customer, "password": PASSWORD})
+            self._log_in(customer)
+
+    def _log_in(self, customer: str) -> None:
+        token = self.request("/login", body={"email": customer, "password": PASSWORD})
+        self._tokens[customer] = token["access_token"]
+
+    def _browse(self, customer: str) -> None:
+        self.request("/products")
+
+    def _list_orders(self, customer: str) -> None:
+        self.request("/orders", customer)
+
+    def _order(self, customer: str) -> None:
+        order_id = f"o{next(self._order_numbers)}"
+        purchase = Purchase(order_id, customer, random.choice(ITEMS), random.randint(1, 3))
+        cart = {"id": order_id, "item": purchase.item, "count": purchase.count}
+        try:
+            self.request("/orders", customer, cart)
+        except Exception:
+            self.uncertain.append(purchase)
+            raise
+        self.acknowledged.append(purchase)
+
+    def _send(self, action: Callable[[str], None], customer: str, due: float) -> Future[None]:
+        def timed() -> None:
+            error = ""
+            try:
+                action(customer)
+            except Exception as caught:
+                error = repr(caught)
+            # Measuring from the due time avoids coordinated omission.
+            self.outcomes.append((round(1000 * (time.monotonic() - due), 1), error))
+
+        future = self._pool.submit(timed)
+        self._unanswered.add(future)
+        future.add_done_callback(self._unanswered.discard)
+        return future
+
+    def run(self, rate: float, stopping: threading.Event) -> None:
+        """Send `rate` requests per second, however slowly the shop responds."""
+        actions = itertools.cycle(
+            [self._browse, self._order, self._browse, self._list_orders, self._order]
+        )
+        logins = itertools.cycle(CUSTOMERS)
+        due = logged_in = time.monotonic()
+        while not stopping.wait(due - time.monotonic()):
+            if due - logged_in >= LOGIN_INTERVAL:
+                logged_in = due
+                self._send(self._log_in, next(logins), due)
+            else:
+                self._send(next(actions), random.choice(CUSTOMERS), due)
+            due += 1 / rate
+
+    def interrupt(self, kill: Callable[[], None]) -> int:
+        """Call `kill` in the middle of a burst of orders, and return how many were in flight."""
+        burst = [self._send(self._order, each, time.monotonic()) for each in CUSTOMERS[:BURST]]
+        wait(burst, return_when=FIRST_COMPLETED)
+        in_flight = len(self._unanswered)
+        kill()
+        return in_flight
+
+    def close(self) -> None:
+        """Wait for the requests in flight."""
+        self._pool.shutdown()
+
+
+class Bookkeeper:
+    """Does the work of the shop's nightly job continuously, and records the mails that were sent.
+
+    Both have to happen during the run, because reservations accumulate until they are settled and
+    the results of the mail tasks expire. Every step can be repeated after a failure.
+    """
+
+    def __init__(self, member: ShopProcess) -> None:
+        self._member = member
+        self._awaited: set[str] = set()
+        self._mails: set[str] = set()
+
+    def open_shop(self) -> None:
+        self._member.set("mail.review_delay", REVIEW_DELAY)
+        self._member.ask("event.retention", seconds=EVENT_RETENTION)
+        for item in ITEMS:
+            self._member.call("stock.fill", item, INITIAL_STOCK, 250)
+
+    def _reservations(self, age: float) -> Any:
+        before = datetime.now(UTC) - timedelta(seconds=age)
+        return self._member.call("stock.reservations", before.isoformat())
+
+    def reconcile(self) -> None:
+        for reservation in self._reservations(RESERVATION_AGE):
+            is_sold = self._member.call("orders.find", reservation["id"]) is not None
+            if is_sold:
+                self._awaited |= mail_ids(reservation["id"])
+            self._member.call("stock.settle", reservation, sold=is_sold)
+        for task_id in sorted(self._awaited):
+            task = self._member.ask("task.show", id=task_id)
+            if task is not None and task["state"] == "succeeded":
+                self._mails.add(task_id)
+        self._awaited -= self._mails
+
+    def is_done(self) -> bool:
+        """Reconcile, and return whether no reservation or mail is outstanding."""
+        self.reconcile()
+        return not self._awaited and not self._reservations(0)
+
+    def books(self, customers: Customers) -> Books:
+        everything = {"database": "shop", "table": "orders", "limit": 1 << 30}
+        with self._member.stream("db.search", **everything) as records:
+            orders = [record["value"] for record in records]
+        stored = [Purchase(o["id"], o["customer"], o["item"], o["count"]) for o in orders]
+        taken = {item: INITIAL_STOCK - self._member.call("stock.left", item) for item in ITEMS}
+        mails = sorted(self._mails)
+        return Books(customers.acknowledged, customers.uncertain, stored, taken, mails)

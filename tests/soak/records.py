@@ -1,0 +1,107 @@
+"""The records that a soak test appends to its samples file, one JSON object per line."""
+
+from __future__ import annotations
+
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+
+STEADY = "steady"
+"""The name of the member that is never restarted, because restarts would hide a leak."""
+
+
+class Setup(msgspec.Struct, frozen=True, tag="setup"):
+    """The parameters of the run."""
+
+    minutes: float
+    rate: float
+    environment: str
+    shortened: list[str]
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """The resources of one member, or of the gateway with its workers. Sizes are in bytes."""
+
+    memory: int
+    descriptors: int
+    disk: int
+
+
+class Sample(msgspec.Struct, frozen=True, tag="sample"):
+    """The current resource use, and the requests that ended since the previous sample."""
+
+    time: float
+    usage: dict[str, Usage]
+    latencies: list[float]
+    """Milliseconds from when each request was due until it succeeded or failed."""
+    errors: list[str]
+    workers: list[int]
+    """The process IDs of the gateway's workers."""
+
+
+class Fault(msgspec.Struct, frozen=True, tag="fault"):
+    time: float
+    kind: str
+    victim: str
+    in_flight: int = 0
+    """The number of unanswered requests at the moment of a kill."""
+
+
+class Problem(msgspec.Struct, frozen=True, tag="problem"):
+    """Something that fails the run, such as a crash or a member that didn't recover."""
+
+    time: float
+    what: str
+
+
+class Purchase(msgspec.Struct, frozen=True, array_like=True):
+    id: str
+    customer: str
+    item: str
+    count: int
+
+
+class Books(msgspec.Struct, frozen=True, tag="books"):
+    """What the customers were told, and what the shop holds after the load has stopped."""
+
+    acknowledged: list[Purchase]
+    uncertain: list[Purchase]
+    """The orders whose requests failed, which the shop may or may not have accepted."""
+    stored: list[Purchase]
+    taken: dict[str, int]
+    """How far the stock of each item has dropped."""
+    mails: list[str]
+    """The IDs of the mail tasks that have succeeded."""
+
+
+Record = Setup | Sample | Fault | Problem | Books
+
+
+def mail_ids(order_id: str) -> set[str]:
+    """Return the IDs of the two mail tasks that the shop enqueues for an order."""
+    return {f"confirm-{order_id}", f"review-{order_id}"}
+
+
+class Journal:
+    """A thread-safe writer that saves each record immediately, so an aborted run keeps them."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+        self._started = time.monotonic()
+
+    def now(self) -> float:
+        """Return the seconds since the journal was created."""
+        return round(time.monotonic() - self._started, 2)
+
+    def add(self, record: Record) -> None:
+        with self._lock, self._path.open("ab") as file:
+            file.write(msgspec.json.encode(record) + b"\n")
+        if isinstance(record, Fault | Problem):
+            print(record, flush=True)
+
+
+def read(path: Path) -> list[Record]:
+    return msgspec.json.Decoder(Record).decode_lines(path.read_bytes())
