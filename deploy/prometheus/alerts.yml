@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: The cluster has no Raft leader.
           description: Config changes, locks and durable events are unavailable.
-          runbook: docs/operations.md#lost-quorum
+          runbook: docs/runbooks/alerts/quorum-lost.md
 
       - alert: MicroosNodeDown
         expr: max by (job, subject) (microos_health_findings{check="node_down", level="critical"}) > 0
@@ -29,7 +29,7 @@ groups:
         annotations:
           summary: Node {{ $labels.subject }} is down.
           description: The cluster relies on this node as a voter or for its replicas.
-          runbook: docs/operations.md#node-down
+          runbook: docs/runbooks/alerts/node-down.md
 
       - alert: MicroosServiceDown
         expr: max by (job, subject) (microos_health_findings{check="service_down"}) > 0
@@ -40,7 +40,7 @@ groups:
         annotations:
           summary: Service {{ $labels.subject }} has no instances.
           description: Every call to the service fails.
-          runbook: docs/operations.md#service-down
+          runbook: docs/runbooks/alerts/service-down.md
 
       # The finding outlasts the last crash by a minute, so a single burst doesn't fire this rule.
       - alert: MicroosCrashLoop
@@ -52,7 +52,7 @@ groups:
         annotations:
           summary: The processes of {{ $labels.subject }} keep crashing.
           description: The calls and events that they are handling fail with them.
-          runbook: docs/operations.md#crash-loop
+          runbook: docs/runbooks/alerts/crash-loop.md
 
       - alert: MicroosHighErrorRate
         expr: max by (job, subject) (microos_health_findings{check="error_rate", level="critical"}) > 0
@@ -63,7 +63,7 @@ groups:
         annotations:
           summary: Calls to {{ $labels.subject }} are failing.
           description: Rejections and calls that succeeded after a retry don't count.
-          runbook: docs/operations.md#high-error-rate
+          runbook: docs/runbooks/alerts/high-error-rate.md
 
       - alert: MicroosSlowInstance
         expr: max by (job, subject) (microos_health_findings{check="slow_instance"}) > 0
@@ -74,7 +74,7 @@ groups:
         annotations:
           summary: An instance of {{ $labels.subject }} is much slower than the others.
           description: Run `microos doctor` to see which one.
-          runbook: docs/operations.md#slow-instance
+          runbook: docs/runbooks/alerts/slow-instance.md
 
       - alert: MicroosFailingEvents
         expr: max by (job, subject) (microos_health_findings{check="failing_events"}) > 0
@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: Consumer group {{ $labels.subject }} keeps failing to handle an event.
           description: Later events with the same key are blocked.
-          runbook: docs/operations.md#poison-event
+          runbook: docs/runbooks/alerts/failing-events.md
 
       - alert: MicroosDeadLetters
         expr: max by (job, subject) (microos_health_findings{check="dead_letters"}) > 0
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: Consumer group {{ $labels.subject }} has dead letters.
           description: These events stay unhandled until you retry or skip them.
-          runbook: docs/operations.md#unresolved-dead-letters
+          runbook: docs/runbooks/alerts/dead-letters.md
 
       - alert: MicroosFailedTasks
         expr: max by (job, subject) (microos_health_findings{check="failed_tasks"}) > 0
@@ -107,7 +107,7 @@ groups:
         annotations:
           summary: Tasks of {{ $labels.subject }} have failed.
           description: They won't run again unless you retry them.
-          runbook: docs/operations.md#failed-tasks
+          runbook: docs/runbooks/alerts/failed-tasks.md
 
       - alert: MicroosLockStuck
         expr: max by (job, subject) (microos_health_findings{check="lock_held"}) > 0
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: Lock {{ $labels.subject }} has been held for too long.
           description: Its holder may be hung, and nobody else can acquire it.
-          runbook: docs/operations.md#stuck-lock
+          runbook: docs/runbooks/alerts/lock-stuck.md
 
       # These two rules cover all other findings, including those that later releases add.
       - alert: MicroosCriticalFinding
@@ -133,7 +133,7 @@ groups:
         annotations:
           summary: The check {{ $labels.check }} fails for {{ or $labels.subject "the cluster" }}.
           description: Run `microos doctor` for the details and the remedy.
-          runbook: docs/operations.md#other-findings
+          runbook: docs/runbooks/alerts/critical-finding.md
 
       # A finding that alternates between both levels counts as a warning. Otherwise each change
       # would reset both rules, and neither would ever fire.
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: The check {{ $labels.check }} warns about {{ or $labels.subject "the cluster" }}.
           description: Run `microos doctor` for the details and the remedy.
-          runbook: docs/operations.md#other-findings
+          runbook: docs/runbooks/alerts/warning-finding.md
 
       - alert: MicroosEventsExpired
         expr: sum by (job, group) (increase(microos_events_expired_total[10m])) > 0
@@ -160,7 +160,7 @@ groups:
         annotations:
           summary: Consumer group {{ $labels.group }} has lost events.
           description: The retention policy deleted them before the group had handled them.
-          runbook: docs/operations.md#retention
+          runbook: docs/runbooks/alerts/events-expired.md
 
       # Unlike `up == 0`, this also catches a job that has no targets or scrapes the wrong path.
       - alert: MicroosUnmonitored
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: No node of the cluster can be scraped.
           description: The cluster may be down, and no other alert can fire.
-          runbook: docs/operations.md#missing-metrics
+          runbook: docs/runbooks/alerts/unmonitored.md
 
       - alert: MicroosMetricsIncomplete
         expr: max by (job, collector) (microos_collector_up) == 0
@@ -183,4 +183,4 @@ groups:
         annotations:
           summary: The {{ $labels.collector }} metrics can't be collected.
           description: Alerts that depend on them can't fire.
-          runbook: docs/operations.md#missing-metrics
+          runbook: docs/runbooks/alerts/metrics-incomplete.md

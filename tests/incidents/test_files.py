@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 import yaml
 
+from microos._cli.commands import cli
 from microos.metrics._prometheus import render_cluster
 from tests.incidents.prometheus import DEPLOY, dashboard, dashboard_queries
 from tests.servers.programs import program
 from tests.sim.scenario import Cluster, run_cluster
 
 ALERTS = DEPLOY / "prometheus/alerts.yml"
+
+RUNBOOKS = DEPLOY.parent / "docs/runbooks"
 
 COLLECTOR = 'microos_collector_up{job="microos",collector="health"}'
 
@@ -28,13 +33,34 @@ def rules() -> list[dict[str, Any]]:
 
 
 def test_each_alert_has_a_severity_a_summary_and_a_runbook() -> None:
-    for rule in rules():
-        page, _, anchor = rule["annotations"]["runbook"].partition("#")
-        headings = re.findall(r"(?m)^#+ (.+)", (DEPLOY.parent / page).read_text(encoding="utf-8"))
+    index = (RUNBOOKS / "README.md").read_text(encoding="utf-8")
+    pages = [DEPLOY.parent / rule["annotations"]["runbook"] for rule in rules()]
 
-        assert rule["labels"]["severity"] in ("critical", "warning")
+    assert sorted(pages) == sorted(RUNBOOKS.glob("alerts/*.md"))
+    for rule, page in zip(rules(), pages, strict=True):
+        name, severity = rule["alert"], rule["labels"]["severity"]
+        title, *sections = re.findall(r"(?m)^#+ (.+)", page.read_text(encoding="utf-8"))
+        assert severity in ("critical", "warning")
         assert rule["annotations"]["summary"]
-        assert anchor in [heading.lower().replace(" ", "-") for heading in headings]
+        assert title.startswith(f"{name}: ")
+        assert sections == ["Symptom", "Impact", "Diagnosis", "Remedy", "Verification"]
+        assert f"| [`{name}`](alerts/{page.name}) | {severity} |" in index
+
+
+def test_the_commands_in_alert_runbooks_parse() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in RUNBOOKS.glob("alerts/*.md"))
+    lines = re.findall(r"(?m)^microos ([a-z].*)(?=[^`]*^```$)", text)
+    lines += re.findall(r"`microos ([^`]+)`", text)
+
+    assert len(lines) > 50
+    for line in lines:
+        command: click.Command = cli
+        arguments = shlex.split(line)
+        while isinstance(command, click.Group):
+            _, found, arguments = command.resolve_command(click.Context(command), arguments)
+            assert found is not None
+            command = found
+        command.make_context(line, arguments)  # This raises UsageError, but runs nothing.
 
 
 @pytest.mark.sim

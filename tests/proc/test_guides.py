@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 GUIDES = DOCS / "guides"
+CELERY = "../coming-from/celery.md"
 BIN = Path(sys.executable).parent
 STOP_TIMEOUT = 20.0
 """In seconds. An idle machine needs less than one, and gunicorn kills its workers after 30."""
@@ -229,9 +230,9 @@ def test_the_first_readme_example_responds(folder: Folder) -> None:
 
 
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
-    folder.write(blocks("celery.md", "python"))
+    folder.write(blocks(CELERY, "python"))
 
-    worker = folder.start(commands("celery.md", "microos run")[0])
+    worker = folder.start(commands(CELERY, "microos run")[0])
 
     assert folder.run("python enqueue.py") == "ordered 5 of book\n", folder.log
     worker.send_signal(signal.SIGTERM)
@@ -239,12 +240,12 @@ def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
 
 
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
-    folder.write(blocks("celery.md", "python"))
+    folder.write(blocks(CELERY, "python"))
     # Use Celery's file system broker instead of Redis, with one directory for input and output.
     folder.run("mkdir data_in && ln -s data_in data_out")
     worker, task = [
         line.replace("celery -A tasks", "celery -A tasks -b filesystem://").rstrip(" &")
-        for line in commands("celery.md", "celery")
+        for line in commands(CELERY, "celery")
     ]
     before = clients(observer)
 
@@ -338,9 +339,10 @@ ELSEWHERE = re.compile(
 
 
 def operation_page() -> str:
-    """Return the operator commands, except the recovery procedures in `test_operations.py`."""
-    text = (DOCS / "operations.md").read_text(encoding="utf-8")
-    found = re.findall(r"```sh\n(.*?)```", text.partition("## Services and calls")[2], re.DOTALL)
+    """Return the commands of the everyday tasks. `test_operations.py` runs the procedures."""
+    index = (DOCS / "runbooks" / "README.md").read_text(encoding="utf-8")
+    pages = re.findall(r"\]\((.+?)\)", index.partition("## Everyday tasks")[2])
+    found = [code for page in pages for code in blocks(f"../runbooks/{page}", "sh").values()]
     lines = "".join(found).replace("\\\n", "").splitlines()
     chosen = [line for line in lines if not ELSEWHERE.search(line)]
     assert len(chosen) > 40
@@ -349,7 +351,8 @@ def operation_page() -> str:
 
 def test_documented_code_prints_the_documented_output(tmp_path: Path) -> None:
     (tmp_path / "operations.md").write_text(operation_page())
-    guides = (DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md")))
+    guides = [DOCS / "README.md", *sorted((DOCS / "packages").glob("*.md"))]
+    guides += [DOCS / "coming-from" / f"{name}.md" for name in ("redis", "grpc", "consul")]
     pages = ["operations.md", *(str(page) for page in guides)]
     paths = f"{ROOT}:{ROOT / 'examples' / 'shop'}"
 

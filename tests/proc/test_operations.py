@@ -1,4 +1,4 @@
-"""Runs the recovery procedures in docs/operations.md on real nodes."""
+"""Runs the recovery procedures in docs/runbooks on real nodes."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from tests.proc.processes import (
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.system]
 
-GUIDE = Path(__file__).parents[2] / "docs" / "operations.md"
+DOCS = Path(__file__).parents[2] / "docs"
 BIN = Path(sys.executable).parent
 UNAVAILABLE = 3
 """The exit code that marks a failed command as safe to retry."""
 
 
-def commands(heading: str) -> list[str]:
-    """Return the shell commands below a heading."""
-    text = GUIDE.read_text(encoding="utf-8")
-    [section] = re.findall(rf"^#+ {heading}\n(.*?)(?=^## )", text, re.DOTALL | re.MULTILINE)
-    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+def commands(runbook: str) -> list[str]:
+    """Return a runbook's shell commands."""
+    text = (DOCS / "runbooks" / runbook).read_text(encoding="utf-8")
+    blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    assert blocks, runbook
     return [line.strip() for block in blocks for line in block.strip().splitlines()]
 
 
@@ -68,10 +68,10 @@ def shell(line: str, node: Process) -> str:
     return result.stdout
 
 
-def follow(heading: str, node: Process) -> str:
-    """Run a section's commands on `node`'s machine, and return their output."""
+def follow(runbook: str, node: Process) -> str:
+    """Run a runbook's commands on `node`'s machine, and return their output."""
     output = ""
-    for line in commands(heading):
+    for line in commands(runbook):
         program, _, operation = line.removesuffix(" microos").partition(" ")
         if program == "systemctl":
             if operation in ("stop", "restart"):
@@ -92,8 +92,8 @@ def test_nodes_are_restarted_suspended_and_replaced(tmp_path: Path) -> None:
     with Processes(tmp_path, MICROOS_RAFT__DEAD_AFTER="10") as nodes:
         a, b, c = nodes.form(3)
 
-        follow("Restart nodes", b)
-        assert follow("Find problems", b) == "no problems found\n"
+        follow("restart.md", b)
+        assert follow("../operations.md", b) == "no problems found\n"
 
         with c.suspended():
             eventually(lambda: a.states()["c"] == "dead", "a sees c dead")
@@ -105,7 +105,7 @@ def test_nodes_are_restarted_suspended_and_replaced(tmp_path: Path) -> None:
         shutil.rmtree(c.data)
         eventually(lambda: a.states()["c"] == "dead", "a sees c dead")
         c.start()
-        follow("Replace a lost machine", a)
+        follow("replace-machine.md", a)
 
         assert a.status()["voters_may_fail"] == 1
         assert sorted(a.status()["voters"]) == ["a", "b", "c"]
@@ -122,7 +122,7 @@ def test_a_node_of_another_cluster_joins_after_its_data_is_removed(nodes: Proces
     d.start()
     eventually(lambda: d.status()["other_clusters"], "d has met the other cluster")
 
-    follow("Join two clusters", d)
+    follow("two-clusters.md", d)
 
     eventually(lambda: a.states().get("d") == "alive" and d.status()["ready"], "d has joined")
 
@@ -136,7 +136,7 @@ def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
         shutil.rmtree(lost.data)
     running = run_node("recover", "--data-dir", str(a.data))
 
-    shown = follow("Recover from the loss of a majority", a)
+    shown = follow("quorum-recovery.md", a)
 
     assert (running.returncode, running.stdout) == (1, "")
     assert "is in use by process" in running.stderr
@@ -150,7 +150,7 @@ def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
 def test_a_lost_cluster_is_restored_into_a_new_one(nodes: Processes, tmp_path: Path) -> None:
     (a,) = nodes.form(1)
     a.set("orders", 1)
-    backup, restore = commands("Back up and restore")
+    backup, restore = commands("backup.md")
 
     written = shell(f"{backup} --json", a)
     a.kill()
@@ -165,12 +165,12 @@ def test_a_lost_cluster_is_restored_into_a_new_one(nodes: Processes, tmp_path: P
     assert json.loads(written)["bytes"] == file.stat().st_size
     assert file.stat().st_mode & 0o777 == 0o600
     assert (a.read("orders")["value"], a.read("orders")["version"]) == (1, 1)
-    follow("Free a full disk", a)
+    follow("full-disk.md", a)
 
 
 def test_the_secret_is_rotated_in_three_steps(nodes: Processes, tmp_path: Path) -> None:
     (a,) = nodes.make(1)
-    prepare, *steps = commands("Change the secret")
+    prepare, *steps = commands("key-rotation.md")
     shell("(umask 077; microos keygen > secret)", a)
     old = new = ""
     while not old or key_id(*parse_keys(old)) == key_id(*parse_keys(new)):  # 1 in 255 collide.

@@ -1,7 +1,7 @@
 """Two ways of operating a cluster, neither of which may lose data.
 
 The `Operator` restarts, moves, removes and adds nodes one at a time. Between steps it waits until
-`microos doctor --level critical` reports nothing, as `docs/operations.md` recommends. No sequence
+`microos doctor --level critical` reports nothing, as the restart runbook recommends. No sequence
 of such steps may cost the cluster its Raft group, an acknowledged change or a stored value.
 
 A `Rollout` behaves like Kubernetes: it replaces every node and considers only the readiness probe.
