@@ -49,9 +49,14 @@ def anchors(page: Path) -> set[str]:
 def links(page: Path) -> list[tuple[Path, str]]:
     """Return the target and the anchor of each of a page's relative links and images."""
     tokens = [token for block in parse(page) for token in block.children or ()]
-    urls = [str(token.attrs[key]) for token in tokens for key in token.attrs.keys() & {"href", "src"}]
+    urls = [
+        str(token.attrs[key]) for token in tokens for key in token.attrs.keys() & {"href", "src"}
+    ]
     return [
-        (Path(os.path.normpath(page.parent / unquote(url.path or page.name))), unquote(url.fragment))
+        (
+            Path(os.path.normpath(page.parent / unquote(url.path or page.name))),
+            unquote(url.fragment),
+        )
         for url in map(urlsplit, urls + html_attributes(page, "href|src"))
         if not url.scheme
     ]
@@ -61,7 +66,8 @@ def broken_links(page: Path) -> list[str]:
     return [
         f"{target.name}#{anchor}"
         for target, anchor in links(page)
-        if not target.exists() or (anchor and target.suffix == ".md" and anchor not in anchors(target))
+        if not target.exists()
+        or (anchor and target.suffix == ".md" and anchor not in anchors(target))
     ]
 
 
