@@ -8,6 +8,7 @@ membership changes.
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 from math import inf
 from types import MappingProxyType
@@ -250,8 +251,6 @@ class Discovery(Handle):
         self._self_preservation = SelfPreservation(kernel.settings.gossip)
         self._stop_timer: Callable[[], None] = do_nothing
         """Cancels the timer that calls `_rebuild` when the next unreachable member expires."""
-        self._malformed = 0
-        """The number of malformed records and schemas received from other nodes."""
         self._on_change: Callable[[str, tuple[Instance, ...]], None] = do_nothing
         """Called with the name and the previous instances of each service that has changed."""
         kernel.members.on_change(self._rebuild)
@@ -438,10 +437,8 @@ class Discovery(Handle):
         """
         for record in self._listed.get(service, ()):
             if endpoint in record.schemas:
-                try:
+                with suppress(*DECODE_ERRORS):
                     return _decode_schema.decode(record.schemas[endpoint])
-                except DECODE_ERRORS:
-                    self._malformed += 1
         return None
 
     @property
@@ -633,7 +630,7 @@ class Discovery(Handle):
                 try:
                     known = decode_record(data)
                 except RemoteProtocolError:
-                    self._malformed += 1
+                    self._kernel.runtime.counters["discovery.malformed_record"] += 1
                     known = ()
             records[data] = known
         return records[data]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -44,7 +45,8 @@ class Members:
         self.time = 5000.0
         self.node_id = "a"
         self.runtime = SimpleNamespace(
-            clock=SimpleNamespace(now=lambda: self.time, wall=lambda: self.time)
+            clock=SimpleNamespace(now=lambda: self.time, wall=lambda: self.time),
+            counters=Counter(),
         )
         self.settings = Settings()
         self.recorder = SimpleNamespace(service="")

@@ -55,14 +55,23 @@ def test_schema_comes_from_the_first_alive_instance() -> None:
 
 
 @pytest.mark.parametrize("schema", [b"", b"[1]", b"{", b"\xff", b"[" * 60_000])
-def test_malformed_schema_is_counted_and_the_next_instance_is_used(schema: bytes) -> None:
+def test_malformed_schema_is_skipped_and_the_next_instance_is_used(schema: bytes) -> None:
     members = Members()
     members.set_record("b", record(schema=schema))
 
     assert members.discovery.schema("shop", "place") is None
-    assert members.discovery._malformed == 1
     members.set_record("c", record(schema=b"{}"))
     assert members.discovery.schema("shop", "place") == {}
+
+
+def test_malformed_record_is_counted_once_and_hides_only_its_own_node() -> None:
+    members = Members()
+
+    members.set_record("b", b"\xc1")
+    members.set_record("c", record(schema=b"{}"))
+
+    assert [each.name for each in members.discovery.instances("shop")] == ["c"]
+    assert members.runtime.counters == {"discovery.malformed_record": 1}
 
 
 def test_oversized_schema_and_too_many_endpoints_are_rejected() -> None:
