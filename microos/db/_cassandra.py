@@ -112,6 +112,7 @@ class CassandraBackend:
                 "invalid Cassandra URL: the path must specify the keyspace, as in /NAME"
             )
         self._client: _CassandraSession | None = None
+        self._is_closed = False
         self._connecting = threading.Lock()
         # Serialize writes per row, because contending lightweight transactions can time out.
         self._writing = [threading.Lock() for _ in range(8 * threads)]
@@ -382,6 +383,9 @@ class CassandraBackend:
         finally:
             with self._connecting:
                 client.users -= 1
+                # An abandoned thread, such as a health check, may have connected after `close`.
+                if self._is_closed and self._client is client and not client.users:
+                    self._client = None
             self._close_if_unused(client)
 
     def _connect(self) -> _CassandraSession:
@@ -408,7 +412,7 @@ class CassandraBackend:
     def close(self) -> None:
         """See `DatabaseBackend`."""
         with self._connecting:
-            client, self._client = self._client, None
+            client, self._client, self._is_closed = self._client, None, True
         if client is not None:
             self._close_if_unused(client)
 

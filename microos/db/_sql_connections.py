@@ -134,6 +134,12 @@ class SQLConnections:
         if self.kind != "sqlite":
             sa.event.listen(self.engine, "checkout", self._require_open)
 
+    @property
+    def is_missing(self) -> bool:
+        """Whether the URL names a SQLite file that doesn't exist, which connecting would create."""
+        path = self.url.database or ""
+        return self.kind == "sqlite" and os.path.isabs(path) and not os.path.exists(path)
+
     def _configure(self, connection: Any, _: object) -> None:
         with closing(connection.cursor()) as cursor:
             if self.kind == "sqlite":

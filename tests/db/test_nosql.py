@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import count
 from threading import Event
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -233,6 +234,21 @@ def test_a_url_can_require_tls(cassandra: str) -> None:
     with pytest.raises(Exception, match="SSL") as rejected:  # The server has no certificate.
         backend.identify("")
     assert backend.classify_error(rejected.value) is UnavailableError
+
+
+def test_a_cassandra_session_that_opens_after_shutdown_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Mock()
+    session = cluster.connect.return_value
+    session.cluster, session.execute.return_value = cluster, [(0,)]
+    monkeypatch.setattr(cassandra_module, "Cluster", Mock(return_value=cluster))
+    backend = CassandraBackend("cassandra://127.0.0.1/shop", 1)
+    backend.close()
+
+    backend.time()
+
+    assert (cluster.connect.call_count, cluster.shutdown.call_count) == (1, 1)
 
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch", "elasticsearch"])

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from microos.db import copy_database
 from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
 from microos.db._messages import SearchRequest, TableDefinition
@@ -159,3 +160,10 @@ def test_writes_from_one_node_never_wait_for_the_file_lock(
     with ThreadPoolExecutor(8) as pool:
         assert all(pool.map(write, range(100)))
     backend.close()
+
+
+def test_copying_from_a_mistyped_path_creates_no_file(tmp_path: Path) -> None:
+    with pytest.raises(RejectedError, match="has no microos tables; check its URL"):
+        copy_database(f"sqlite:///{tmp_path}/shpo.db", f"sqlite:///{tmp_path}/copy.db")
+
+    assert list(tmp_path.iterdir()) == []
