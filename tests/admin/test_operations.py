@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from trio.testing import MockClock
 
+from microos._admin.operations.telemetry import _show_trace
 from microos._base import limits
 from microos.ring.ring import SLOTS
 from microos.router._selection import InstanceSelector
@@ -204,3 +205,18 @@ async def test_replaced_members_are_listed_only_on_request(
 
     assert [member["state"] for member in displayed.result] == ["alive"]
     assert [member["state"] for member in everyone.result] == ["alive", "dead"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "title"),
+    [("call", "shop.pay", "call shop.pay"), ("commit", "commit", "commit")],
+)
+def test_a_span_is_shown_with_its_kind_unless_that_is_its_name(
+    kind: str, name: str, title: str
+) -> None:
+    span = {"id": "1", "kind": kind, "name": name, "node": "a", "duration": 0.001}
+    row = {"span": span, "depth": 0, "start": 0.0, "status": "ok"}
+
+    (line,) = _show_trace({"spans": [row], "cause": "", "missing": []}, {})
+
+    assert str(line).endswith(f" ms  a  {title}")

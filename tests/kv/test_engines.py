@@ -533,6 +533,20 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
             each.close()
 
 
+@pytest.mark.parametrize("destination", ["engine", "cluster"])
+async def test_a_move_can_be_repeated_but_fails_for_a_mistyped_bucket(
+    redis_url: str, destination: str
+) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        await node.kv._ends_of_move("carts", destination == "engine", False)[0].put("ann", 1)
+
+        for moved in (1, 0):
+            report = await admin(node, "kv.move", bucket="carts", destination=destination)
+            assert report.moved == moved
+        with pytest.raises(RejectedError, match="bucket 'crats' has no keys"):
+            await admin(node, "kv.move", bucket="crats", destination=destination)
+
+
 @pytest.mark.parametrize("durable", [False, True])
 async def test_keys_move_in_both_directions_with_their_ttls(
     redis_url: str, durable: bool, monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,7 @@ from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
 from microos._security.access import ADMIN
-from microos.errors import ConflictError
+from microos.errors import ConflictError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -299,6 +299,12 @@ async def move(
     yield KeysMoved(0, 0)  # The command's timeout applies to its first item.
     while await progress.move_batch():
         yield KeysMoved(progress.outcomes["moved"], progress.outcomes["conflict"])
+    # A move that has already completed can be repeated, so only a bucket without any keys fails.
+    if not progress.outcomes and not (await target._scan_page(b"", b"", timeout)).names:
+        raise RejectedError(
+            f"bucket {bucket!r} has no keys in the cluster or in the engine; run `microos kv list` "
+            "to check its name"
+        )
     if conflicts := progress.outcomes["conflict"]:
         raise ConflictError(
             f"{conflicts} keys of {bucket!r} have another value in the {destination}, and were not "

@@ -295,7 +295,7 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
         span, indent = row["span"], "  " * row["depth"]
         fields = "".join(f" {key}={format_value(v)}" for key, v in span.get("fields", {}).items())
         times = f"{row['start'] * 1000:>9.1f} {span['duration'] * 1000:>9.1f} ms"
-        title = f"{span['kind']} {span['name']}{fields}"
+        title = _span_title(span) + fields
         if row["status"] in ("retried", "rejected"):
             title += f" ({row['status']})"
         yield escape_for_terminal(f"{times}  {span['node']:<{width}}  {indent}{title}")
@@ -306,6 +306,11 @@ def _show_trace(trace: Any, _: Arguments) -> Output:
             yield escape_for_terminal(f"{'':>23}{'':<{width}}  {indent}  {note}")
     yield from _show_tracebacks(rows, trace["cause"])
     yield from missing_notice(trace["missing"])
+
+
+def _span_title(span: Any) -> str:
+    """Return a span's kind and name. A Raft commit is named after its kind, so say it once."""
+    return " ".join(dict.fromkeys((span["kind"], span["name"])))
 
 
 def _show_tracebacks(rows: list[Any], cause: str) -> Output:
@@ -321,7 +326,7 @@ def _show_tracebacks(rows: list[Any], cause: str) -> Output:
     for span in sorted(distinct.values(), key=lambda span: span["id"] == cause):
         note = " (retried)" if span["status"] == "retried" else ""
         yield ""
-        yield escape_for_terminal(f"{span['kind']} {span['name']} on {span['node']}{note}:")
+        yield escape_for_terminal(f"{_span_title(span)} on {span['node']}{note}:")
         for line in span["traceback"].splitlines():
             yield escape_for_terminal(f"  {line}".rstrip())
 
