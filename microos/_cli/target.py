@@ -122,9 +122,7 @@ def write(output: Output) -> None:
         # sequences.
         match part:
             case TextTable():
-                from microos._cli.tables import (
-                    print_table,  # rich is slow to import.
-                )
+                from microos._cli.tables import print_table  # rich is slow to import.
 
                 if isinstance(previous, TextTable):
                     click.echo()

@@ -165,7 +165,7 @@ def _table(
     heading: str, rows: Sequence[Row], columns: Sequence[TopColumn], width: int
 ) -> list[str]:
     """Format a table to fit `width`, truncating names and dropping columns from the right."""
-    texts = [
+    formatted = [
         [
             column.heading,
             *(
@@ -177,14 +177,14 @@ def _table(
     ]
     # Escape the names, because they come from other nodes and may contain control characters.
     names = [heading, *(escape_for_terminal(row["name"]).replace("\n", " ") for row in rows)]
-    widths = [max(map(len, column)) + 2 for column in texts]
+    widths = [max(map(len, column)) + 2 for column in formatted]
     while widths and width - sum(widths) < NAME_MIN:
         widths.pop()
     first = min(max(map(len, names)), width - sum(widths))
     lines = []
     for number, name in enumerate(names):
         cut = name if len(name) <= first else f"{name[: first - 1]}…"
-        cells = (text[number].rjust(size) for text, size in zip(texts, widths, strict=False))
+        cells = (each[number].rjust(size) for each, size in zip(formatted, widths, strict=False))
         lines.append(f"{cut:<{first}}{''.join(cells)}")
     return lines
 

@@ -785,7 +785,7 @@ class Node(Handle):
             LimitError: If the events are too large for a backup.
             RejectedError: If this node is a client.
         """
-        from microos._node.backup import backup  # Imported lazily.
+        from microos._node.backup import backup
 
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("backup", ADMIN)
@@ -818,7 +818,7 @@ class Node(Handle):
             RejectedError: If `data` is not a valid backup or fails authentication
                 (`unauthenticated`), or if this node is not a voter. Nothing was changed.
         """
-        from microos._node.backup import restore  # Imported lazily.
+        from microos._node.backup import restore
 
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("restore", ADMIN)

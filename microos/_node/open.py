@@ -289,9 +289,7 @@ async def _open_system(  # det: closed by its own `async with`
                 if is_async(endpoint.handler)
             }
             if handlers and node._for_application is node:
-                from microos._portal.blocked_loop import (
-                    BlockedLoopDetector,  # Only needed when there are handlers.
-                )
+                from microos._portal.blocked_loop import BlockedLoopDetector
 
                 node._kernel.tasks.spawn(BlockedLoopDetector(handlers, runtime.observe).run)
             if sharing is not None:

@@ -216,8 +216,8 @@ class Logins(Handle):
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
         credentials = AccountCredentials(client, secret, address, False)
-        wanted = None if scopes is None else tuple(scopes)
-        return await self._refresh.run(RefreshRequest(credentials, token, wanted, issuer), timeout)
+        subset = None if scopes is None else tuple(scopes)
+        return await self._refresh.run(RefreshRequest(credentials, token, subset, issuer), timeout)
 
     # The remaining methods run on a node that holds the accounts.
 

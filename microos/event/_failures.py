@@ -343,13 +343,13 @@ class EventFailures:
         """Add the event to a failure. `page` caches the last read, which may contain the next."""
         if self._broker is not None and failure.position >= BROKER_POSITIONS:
             if failure.position not in page:
-                wanted = [
+                locations = [
                     (each.topic, each.position)
                     for each in (failure, *following)
                     if EventFilter(patterns).matches_topic(each.topic) and "*" not in each.topic
                 ]
                 page.clear()
-                page.update(await self._broker.fetch(wanted))
+                page.update(await self._broker.fetch(locations))
         elif failure.position not in page:
             event_filter = EventFilter((failure.stored_topic,) if failure.is_dead else patterns)
             after = max(0, failure.position - 1)

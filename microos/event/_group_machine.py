@@ -342,8 +342,8 @@ class GroupFailures:
         """Record the dead letters that a consumer has published."""
         for letter in letters:
             # An operator may have skipped the event while its dead letter was being published.
-            wanted = self.interventions.get(letter.original)
-            is_skipped = wanted is not None and wanted.action == "skip"
+            request = self.interventions.get(letter.original)
+            is_skipped = request is not None and request.action == "skip"
             self.add(letter.position, letter.topic, "skipped" if is_skipped else "unresolved")
 
     def report(self, body: ReportFailures) -> None:
@@ -358,8 +358,8 @@ class GroupFailures:
                 since = old.error.since if old else new.error.time
                 error = msgspec.structs.replace(new.error, since=since)
                 self.in_broker[position] = BrokerFailure(error, new.attempts)
-            wanted = self.interventions.get(position)
-            if wanted is not None and new.attempts > wanted.attempts:
+            request = self.interventions.get(position)
+            if request is not None and new.attempts > request.attempts:
                 del self.interventions[position]
 
     def unresolved(self, first: int) -> list[tuple[int, str]]:
@@ -626,8 +626,8 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             if errors:
                 failures.errors[number] = errors
             for event in partition.progress.pending:
-                wanted = interventions.get(event.position)
-                if wanted is not None and attempts.get(event.position, inf) > wanted.attempts:
+                request = interventions.get(event.position)
+                if request is not None and attempts.get(event.position, inf) > request.attempts:
                     del interventions[event.position]
 
     def _intervene(
@@ -776,10 +776,10 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         for position, each in failures.in_broker.items():
             candidates.append((UnackedEvent(position, each.attempts), each.error))
         for event, error in candidates:
-            wanted = failures.interventions.get(event.position)
+            request = failures.interventions.get(event.position)
             # An attempt that is still running doesn't count as a failure.
             has_failed = error is not None or event.attempts > event.is_running
-            action = "retry" if wanted is None else wanted.action
+            action = "retry" if request is None else request.action
             is_rejected = action == "dead-letter" and error is not None and error.is_final
             if has_failed and (action == "retry" or is_rejected):
                 found[event.position] = event, error

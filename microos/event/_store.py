@@ -132,7 +132,7 @@ class EventBroker(Protocol):
     ) -> list[StoredEvent]:
         """Return up to `count` matching events, oldest first unless `reverse` is set."""
 
-    async def fetch(self, wanted: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
+    async def fetch(self, locations: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
         """Return the retained events among those with the given topics and positions."""
 
     async def subscribe(

@@ -633,9 +633,9 @@ class GroupConsumer:
         workers: TaskPool,
         item: EventDelivery | DeadLetter,
     ) -> None:
-        wanted, activity = self._interventions.get(item.stored.position), Activity()
-        if wanted is not None and wanted.action != "retry" and isinstance(item, EventDelivery):
-            reason = wanted.error or "an operator skipped the event"
+        request, activity = self._interventions.get(item.stored.position), Activity()
+        if request is not None and request.action != "retry" and isinstance(item, EventDelivery):
+            reason = request.error or "an operator skipped the event"
             item = DeadLetter(item.stored, item.attempt - 1, reason)
         if isinstance(item, DeadLetter):
             if await self._store_dead_letter(item, session):
@@ -792,8 +792,8 @@ class GroupConsumer:
         return True
 
     def _is_skipped(self, stored: StoredEvent) -> bool:
-        wanted = self._interventions.get(stored.position)
-        return wanted is not None and wanted.action == "skip"
+        request = self._interventions.get(stored.position)
+        return request is not None and request.action == "skip"
 
     def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
         """Include an event's error in the next commit."""

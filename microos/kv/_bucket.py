@@ -164,10 +164,8 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas responded in time.
             RejectedError: If the stored value doesn't match the bucket's type.
         """
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         if entry is None or is_tombstone(entry):
             return None
@@ -194,10 +192,8 @@ class Bucket(Handle, Generic[T]):
             NoQuorumError: If too few replicas responded in time.
             RejectedError: If the stored value doesn't match the bucket's type.
         """
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         return self._item(key, entry)
 
@@ -219,10 +215,8 @@ class Bucket(Handle, Generic[T]):
         Raises:
             NoQuorumError: If too few replicas responded in time.
         """
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         entry = await in_node(self._read(_encode_key(key), consistency_one, wait))
         return entry is not None and not is_tombstone(entry)
 
@@ -259,10 +253,8 @@ class Bucket(Handle, Generic[T]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use get() for a single key")
         names = {key: _encode_key(key) for key in keys}
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         found = await self._read_values(names, consistency_one, wait)
         return {key: self._decode_value(key, data) for key, data in found}
 
@@ -473,10 +465,8 @@ class Bucket(Handle, Generic[T]):
             key: (_encode_key(key), self._encode_value(key, value)) for key, value in values.items()
         }
         ttl_ms = ttl_to_ms(_validate_ttl(ttl) or self._ttl)
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         results = await in_node(
             self._write_all(list(entries.values()), ttl_ms, consistency_one, wait)
         )
@@ -688,10 +678,8 @@ class Bucket(Handle, Generic[T]):
         timeout: float | None,
     ) -> Awaitable[Version]:
         data = _encode_key(key)
-        consistency_one, wait = (
-            self._is_consistency_one(consistency),
-            self._resolve_timeout(timeout),
-        )
+        consistency_one = self._is_consistency_one(consistency)
+        wait = self._resolve_timeout(timeout)
         repeated = None if version is None else _validate_version(version, least=1)
         if condition is not None and version is not None:
             raise TypeError("version cannot be combined with if_absent or if_version")

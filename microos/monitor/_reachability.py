@@ -35,7 +35,7 @@ ROUND_SPACING = 0.5
 """The minimum number of seconds between the starts of two rounds."""
 
 STAGGER_PER_NODE = 0.0025
-"""Seconds of random delay per member, so that a popular target isn't dialed by all at once."""
+"""Seconds of random delay per member, so that members don't all dial a target concurrently."""
 
 ECHO_INTERVAL = 0.2
 """Seconds between echo requests. Repeating them keeps packet loss from looking like a firewall."""

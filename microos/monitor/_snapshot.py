@@ -112,7 +112,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     under_replicated: int = 0
     """The number of slots that may be under-replicated."""
     is_paused: bool = False
-    """Whether automatic replacement is paused because too many replica owners failed at once."""
+    """Whether automatic replacement is paused because too many replica owners failed together."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
     """The lag of a task function's group counts its waiting tasks rather than its events."""

@@ -1,6 +1,6 @@
 """The replicated state of cron schedules, which is part of the task state machine (`_machine.py`).
 
-A schedule has a *cursor*: the time up to which its ticks have been dealt with. One command moves
+A schedule has a *cursor*: the time up to which its ticks have been settled. One command moves
 the cursor and enqueues the run, provided that nobody else has moved the cursor first, so no tick is
 enqueued twice. The command's sender (`_cron.py`) evaluates the expression, because replicas may
 have different time zone databases, or none.

@@ -277,8 +277,8 @@ class TraceIndex:
         while self.entries and (first := next(iter(self.entries.values()))[1]).time < oldest:
             self.remove(first.id)
         while len(self.entries) > limits.TRACE_INDEX_SIZE or self._size > limits.TRACE_INDEX_BYTES:
-            commonest = max(self._kinds.values(), key=len)
-            self.remove(next(iter(commonest)))
+            most_common = max(self._kinds.values(), key=len)
+            self.remove(next(iter(most_common)))
 
     def remove(self, id: str) -> None:
         if id in self.entries:
@@ -335,7 +335,7 @@ def propose(
         complete = {s._trace.id for s in spans if s._trace.id in complete and accept(s)}
     buffered = [(id.hex(), at, id in complete) for id, at in times.items() if at >= query.since]
     groups = (
-        *([each for each in stored if each[2] is wanted] for wanted in (True, False)),
+        *([each for each in stored if each[2] is w] for w in (True, False)),
         *([c for c in buffered if c[2] is w and c[1] <= query.until] for w in (True, False)),
     )
     newest = [sorted(group, key=lambda each: -each[1]) for group in groups]

@@ -460,9 +460,9 @@ class Traces(Handle):
 
     def _owners_of(self, trace: str) -> list[NodeId]:
         """Return a trace's live replica owners, the first of which stores the trace."""
-        row = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
+        owners = self._kernel.ring.current()[0].current(slot_of(self._seed, trace.encode()))
         alive = {m.node_id for m in self._kernel.members.all() if m.state is MemberState.ALIVE}
-        return [owner.node_id for owner in row if owner.node_id in alive]
+        return [owner.node_id for owner in owners if owner.node_id in alive]
 
     async def _leave(self) -> None:
         """Hand all traces that aren't stored yet to other replica owners before the node leaves."""

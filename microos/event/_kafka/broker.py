@@ -63,8 +63,8 @@ class KafkaBroker:
     ) -> list[StoredEvent]:
         return await self._cluster.run(reader.search, self._cluster, event_filter, count, reverse)
 
-    async def fetch(self, wanted: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
-        return await self._cluster.run(reader.fetch, self._cluster, wanted)
+    async def fetch(self, locations: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
+        return await self._cluster.run(reader.fetch, self._cluster, locations)
 
     async def subscribe(
         self, event_filter: EventFilter, hint: Any, *, at_end: bool

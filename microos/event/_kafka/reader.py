@@ -114,16 +114,16 @@ def search(
     return [stored for _, _, stored in sorted(ordered, reverse=reverse)[:count]]
 
 
-def fetch(cluster: KafkaCluster, wanted: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
+def fetch(cluster: KafkaCluster, locations: Sequence[tuple[str, int]]) -> dict[int, StoredEvent]:
     """Return those events, given by topic and position, that Kafka still has."""
-    partitions = cluster.partitions([*{topic for topic, _ in wanted}])
+    partitions = cluster.partitions([*{topic for topic, _ in locations}])
     offsets: dict[Partition, list[int]] = {}
-    for topic, position in wanted:
+    for topic, position in locations:
         candidates = [(position - base_position(*p), p) for p in partitions if p[0] == topic]
         if nearest := min((each for each in candidates if each[0] >= 0), default=None):
             offsets.setdefault(nearest[1], []).append(nearest[0])
     ranges = {each: range(min(found), max(found) + 1) for each, found in offsets.items()}
-    positions = {position for _, position in wanted}
+    positions = {position for _, position in locations}
     return {each.position: each for _, each in scan(cluster, ranges) if each.position in positions}
 
 
