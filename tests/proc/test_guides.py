@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -214,19 +215,27 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
     assert "Traceback" not in folder.log
 
 
-def test_the_first_readme_example_responds(folder: Folder) -> None:
+def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> None:
     folder.write(blocks("../../README.md", "python"))
-    server = folder.serve(commands("../../README.md", "uvicorn")[0])
-    request, *patches = commands("../../README.md", "curl")
+    [serve] = commands("../../README.md", "uvicorn")
+    orders = commands("../../README.md", "curl")
+    responses = []
 
-    response = eventually(lambda: folder.run(request), f"the server responds: {folder.log}")
+    for shipped, order in enumerate(orders, start=1):
+        server = folder.serve(serve.partition("#")[0])
+        eventually(lambda: folder.run("curl -f localhost:8000/docs"), "the server responds")
+        responses.append(folder.run(order))
+        eventually(partial(has_shipped, folder, shipped), "the background task has run")
+        server.send_signal(signal.SIGTERM)
+        server.wait(TIMEOUT)
 
-    assert response == '{"left":99}' == request.partition("# ")[2]
-    assert [folder.run(patch) for patch in patches] == [p.partition("# ")[2] for p in patches]
-    assert patches[-1].endswith('{"title":"Dune","cents":995}')
-    server.send_signal(signal.SIGTERM)
-    server.wait(TIMEOUT)
+    assert responses == ['{"left":98}', '{"left":97}'], folder.log
+    assert responses == [order.partition("# ")[2] for order in orders]
     assert "Traceback" not in folder.log
+
+
+def has_shipped(folder: Folder, count: int) -> bool:
+    return folder.log.count("shipping") >= count
 
 
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:

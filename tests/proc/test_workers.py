@@ -23,7 +23,7 @@ from microos import blocking
 from microos._admin.client import ControlClient
 from microos._base.platform import process_info
 from tests.proc.processes import TIMEOUT, WITHOUT_LINUX, eventually, free_port, run_node
-from tests.proc.test_guides import BIN, blocks
+from tests.proc.test_guides import BIN
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -63,8 +63,49 @@ def start_reporting():
 """
 
 # The listings stay in memory here, so that both kinds of bucket are covered.
-README = blocks("../../README.md", "python")["shop.py"].replace("Listing, durable=True", "Listing")
-ASGI = f"{README}\nimport microos.blocking\n{STATUS}\nstart_reporting()\n"
+SHOP = """
+import microos
+from fastapi import FastAPI
+from microos.http.fastapi import NodeDep, install
+from pydantic import BaseModel, PositiveInt
+
+stock = microos.Service("stock")
+
+
+class Listing(BaseModel):
+    title: str = "Untitled"
+    cents: PositiveInt = 1000
+
+
+@stock.rpc
+async def edit(item: str, patch: Listing) -> Listing:
+    listings = microos.current_node().kv.bucket("listings", Listing)
+    changes = patch.model_dump(exclude_unset=True)
+    return await listings.update(item, lambda old: old.model_copy(update=changes), initial=patch)
+
+
+@stock.rpc
+async def take(item: str, count: int) -> int:
+    shelves = microos.current_node().kv.bucket("shelves", int, durable=True)
+    return await shelves.update(item, lambda left: left - count, initial=100)
+
+
+app = FastAPI()
+settings = microos.Settings.load(data_dir="data")
+install(app, stock, settings=settings)
+
+
+@app.post("/orders/{item}")
+async def order(item: str, node: NodeDep) -> dict[str, int]:
+    async with node.sync.lock(f"orders-{item}"):
+        return {"left": await node.call(take, item, 1)}
+
+
+@app.patch("/listings/{item}")
+async def edit_listing(item: str, patch: Listing, node: NodeDep) -> Listing:
+    return await node.call(edit, item, patch)
+"""
+ASGI = f"{SHOP}\nimport microos.blocking\n{STATUS}\nstart_reporting()\n"
 
 WSGI = f"""
 import microos.blocking

@@ -1,4 +1,4 @@
-"""Runs the README's shell commands and checks their results."""
+"""Runs the commands of the shell guide and checks their results."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PORTS = ("7946", "7947")
 
 
 class Shell:
-    """Runs README commands, substituting free ports for the documented ones."""
+    """Runs the guide's commands, substituting free ports for the documented ones."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder = folder
@@ -83,8 +83,8 @@ class Shell:
         return outputs[0].count("alive") == 3 and "orders" in outputs[1]
 
 
-def test_readme_shell_commands_work(tmp_path: Path) -> None:
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+def test_the_commands_of_the_shell_guide_work(tmp_path: Path) -> None:
+    text = (ROOT / "docs/guides/shell.md").read_text(encoding="utf-8")
     [block] = [b for b in re.findall(r"```sh\n(.*?)```", text, re.DOTALL) if "microos-node" in b]
     lines = [line for line in block.splitlines() if not line.startswith("#")]
     outputs: dict[str, str] = {}
@@ -93,7 +93,7 @@ def test_readme_shell_commands_work(tmp_path: Path) -> None:
         for line in lines:
             if line.endswith("&"):
                 shell.begin(line)
-        eventually(shell.is_formed, "the README's nodes have formed a cluster")
+        eventually(shell.is_formed, "the guide's nodes have formed a cluster")
         for line in lines:
             if not line.endswith("&"):
                 outputs[line] = shell.run(line)
