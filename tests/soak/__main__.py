@@ -1,7 +1,7 @@
 """The soak test: the example shop under steady load, restarts and kills (`make soak`).
 
     customers ─ HTTP ─▶ gateway ─────────────▶ steady   second   third     members, each with
-                        two recycled workers   (never restarted)           all three services
+                        three recycled workers (never restarted)           all three services
 
 Every five minutes, the Raft leader is killed, the other members and the gateway are restarted one
 after another, a worker is killed, and a follower is killed. If the steady member is the leader, it

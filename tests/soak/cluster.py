@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from microos.auth import generate_secret
 from microos.errors import MicroosError
@@ -21,9 +21,9 @@ SHOP = Path(__file__).parents[2] / "examples" / "shop"
 PROC = Path("/proc")
 
 SERVICES = ("orders", "stock", "mail")
-WORKERS = 2
+WORKERS = 3
 
-WORKER_REQUESTS = 600
+WORKER_REQUESTS = 400
 """A worker is recycled after one to two times this many requests."""
 
 RECOVERY_TIMEOUT = 120.0
@@ -65,9 +65,6 @@ class ShopProcess(Process):
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
             self.wait()
-
-    def call(self, endpoint: str, *arguments: object, **keywords: object) -> Any:
-        return self.ask("call", endpoint=endpoint, arguments=arguments, keywords=keywords)
 
     def _group(self) -> Iterator[Path]:
         """Yield the /proc directory of each process in the group."""
@@ -126,7 +123,6 @@ class Shop:
             *("uvicorn", "shop.gateway:app", f"--port={port}", f"--workers={WORKERS}"),
             f"--limit-max-requests={WORKER_REQUESTS}",
             f"--limit-max-requests-jitter={WORKER_REQUESTS}",
-            "--timeout-worker-healthcheck=60",  # A busy machine takes long to import the shop.
             "--no-access-log",
         ]
         client = {"MICROOS_CLIENT": "true"}

@@ -10,11 +10,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
+from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
-from tests.soak.cluster import ShopProcess
+from microos._admin.client import ControlClient
+from tests.soak.cluster import CLUSTER, ShopProcess
 from tests.soak.records import Books, Purchase, mail_ids
 
 CUSTOMERS = [f"customer{number}@example.com" for number in range(10)]
@@ -22,7 +24,7 @@ PASSWORD = "a soak test's password"
 ITEMS = [f"item{number}" for number in range(20)]
 INITIAL_STOCK = 100_000_000
 
-REQUEST_TIMEOUT = 20.0
+TIMEOUT = 20.0
 
 LOGIN_INTERVAL = 30.0
 """Seconds between logins. The customers take turns, well before their tokens expire."""
@@ -60,7 +62,7 @@ class Customers:
         if customer:
             headers["Authorization"] = f"Bearer {self._tokens[customer]}"
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-        connection = HTTPConnection(self._address, timeout=REQUEST_TIMEOUT)
+        connection = HTTPConnection(self._address, timeout=TIMEOUT)
         try:
             connection.request(method, path, data, headers)
             response = connection.getresponse()
@@ -148,42 +150,47 @@ class Bookkeeper:
     """
 
     def __init__(self, member: ShopProcess) -> None:
-        self._member = member
+        self._connect = partial(ControlClient, member.address, cluster=CLUSTER, timeout=TIMEOUT)
         self._awaited: set[str] = set()
         self._mails: set[str] = set()
 
     def open_shop(self) -> None:
-        self._member.set("mail.review_delay", REVIEW_DELAY)
-        self._member.ask("event.retention", seconds=EVENT_RETENTION)
-        for item in ITEMS:
-            self._member.call("stock.fill", item, INITIAL_STOCK, 250)
+        with self._connect() as client:
+            client.call("config.set", path="mail.review_delay", value=REVIEW_DELAY)
+            client.call("event.retention", seconds=EVENT_RETENTION)
+            for item in ITEMS:
+                _call(client, "stock.fill", item=item, count=INITIAL_STOCK, price_cents=250)
 
-    def _reservations(self, age: float) -> Any:
-        before = datetime.now(UTC) - timedelta(seconds=age)
-        return self._member.call("stock.reservations", before.isoformat())
-
-    def reconcile(self) -> None:
-        for reservation in self._reservations(RESERVATION_AGE):
-            is_sold = self._member.call("orders.find", reservation["id"]) is not None
-            if is_sold:
-                self._awaited |= mail_ids(reservation["id"])
-            self._member.call("stock.settle", reservation, sold=is_sold)
-        for task_id in sorted(self._awaited):
-            task = self._member.ask("task.show", id=task_id)
-            if task is not None and task["state"] == "succeeded":
-                self._mails.add(task_id)
-        self._awaited -= self._mails
-
-    def is_done(self) -> bool:
-        """Reconcile, and return whether no reservation or mail is outstanding."""
-        self.reconcile()
-        return not self._awaited and not self._reservations(0)
+    def reconcile(self) -> bool:
+        """Settle the old reservations, and return whether no reservation or mail is outstanding."""
+        now = datetime.now(UTC)
+        with self._connect() as client:
+            reservations = _call(client, "stock.reservations", before=now.isoformat())
+            for each in reservations:
+                if (now - datetime.fromisoformat(each["made"])).total_seconds() > RESERVATION_AGE:
+                    is_sold = _call(client, "orders.find", order_id=each["id"]) is not None
+                    if is_sold:
+                        self._awaited |= mail_ids(each["id"])
+                    _call(client, "stock.settle", reservation=each, sold=is_sold)
+            for task_id in sorted(self._awaited):
+                task = client.call("task.show", id=task_id)
+                if task is not None and task["state"] == "succeeded":
+                    self._mails.add(task_id)
+                    self._awaited.remove(task_id)
+        return not reservations and not self._awaited
 
     def books(self, customers: Customers) -> Books:
-        everything = {"database": "shop", "table": "orders", "limit": 1 << 30}
-        with self._member.stream("db.search", **everything) as records:
-            orders = [record["value"] for record in records]
+        with self._connect() as client:
+            left = {item: _call(client, "stock.left", item=item) for item in ITEMS}
+            with client.stream(
+                "db.search", database="shop", table="orders", limit=1 << 30
+            ) as found:
+                orders = [record["value"] for record in found]
         stored = [Purchase(o["id"], o["customer"], o["item"], o["count"]) for o in orders]
-        taken = {item: INITIAL_STOCK - self._member.call("stock.left", item) for item in ITEMS}
+        taken = {item: INITIAL_STOCK - count for item, count in left.items()}
         mails = sorted(self._mails)
         return Books(customers.acknowledged, customers.uncertain, stored, taken, mails)
+
+
+def _call(client: ControlClient, endpoint: str, **keywords: object) -> Any:
+    return client.call("call", endpoint=endpoint, keywords=keywords)

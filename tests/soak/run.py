@@ -20,7 +20,7 @@ from tests.soak.load import Bookkeeper, Customers, RequestFailedError
 from tests.soak.records import Fault, Journal, Problem, Sample, Setup
 from tests.soak.verdict import SAMPLE_INTERVAL
 
-RECONCILE_INTERVAL = 1.0
+RECONCILE_INTERVAL = 3.0
 
 FAULT_INTERVAL = 75.0
 """The four faults then repeat every five minutes, so each third of an hour gets the same ones."""
@@ -118,7 +118,7 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         errors = [error for _, error in outcomes if error]
         journal.add(Sample(journal.now(), usage, latencies, errors, workers))
 
-    def repeat(probe: Callable[[], None], interval: float) -> None:
+    def repeat(probe: Callable[[], object], interval: float) -> None:
         while not stopping.wait(interval):
             try:
                 probe()
@@ -129,8 +129,8 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         for member in shop.members:
             member.start()
         shop.wait_until_healthy()
-        shop.gateway.start()
         bookkeeper.open_shop()
+        shop.gateway.start()
         eventually(is_serving, "the gateway serves requests", timeout=RECOVERY_TIMEOUT)
         customers.sign_up()
 
@@ -152,7 +152,7 @@ def soak(setup: Setup, samples: Path, port: int) -> None:
         sample()
 
         with suppress(AssertionError):  # The books show what is missing.
-            eventually(bookkeeper.is_done, "all orders are settled", timeout=RECOVERY_TIMEOUT)
+            eventually(bookkeeper.reconcile, "all orders are settled", timeout=RECOVERY_TIMEOUT)
         books = partial(bookkeeper.books, customers)
         journal.add(eventually(books, "the books can be read", timeout=RECOVERY_TIMEOUT))
     finally:
