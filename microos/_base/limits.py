@@ -116,7 +116,7 @@ DESCRIPTORS_RESERVED = 64
 
 UDP_QUEUE = 4096
 INBOX = 16384
-"""The capacity of a driver's inbound queue. Datagrams are dropped while it is full."""
+"""The capacity of the Raft driver's inbox. Messages from peers are dropped while it is full."""
 
 LOG_REQUESTS_MAX = INBOX // 2
 """The number of commands that a member queues for the Raft log before applying backpressure.
@@ -139,7 +139,7 @@ LABEL_LENGTH = 255
 NAME_LENGTH = 128
 SERVICE_NAME_LENGTH = 128
 BRIEF_MAX = 400
-"""The maximum size of a service list that is piggybacked on `Alive` messages.
+"""The maximum size of a service list that is piggybacked on an `AliveUpdate`.
 
 For larger lists, only the hash is piggybacked, and peers fetch the list separately.
 """
@@ -484,7 +484,7 @@ It is a power of two, so that a key's slot is simply the low bits of its hash.
 """
 
 RING_REPLICAS = 3
-"""The number of replicas per slot. A bucket may be configured with a lower replication factor."""
+"""The number of replicas per slot, unless the ring has fewer members."""
 
 RING_MEMBERS_MAX = 512
 RING_WEIGHT_MAX = 16
