@@ -274,7 +274,7 @@ def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> N
             await writer.put_many(dict.fromkeys(KEYS, 3))
             await cluster.sleep(20.0)
             cluster.heal()
-            await cluster.wait_until(lambda: seen == dict.fromkeys(KEYS, 3), 20.0)
+            await cluster.wait_until(lambda: seen == dict.fromkeys(KEYS, 3), 10.0)
 
             cluster.start(4)
             await cluster.machines[4].opened.wait()

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos.errors import LeaseLostError, MicroosError
-from tests.acceptance.packages import SETTINGS, PackageCheck, prepare, serve
+from tests.acceptance.packages import PACKAGES, SETTINGS, PackageCheck, prepare, serve
 from tests.acceptance.test_kv import core_of, owners, ready
 from tests.acceptance.work import Work
 from tests.sim.scenario import Cluster, run_cluster
@@ -23,7 +23,8 @@ GUARANTEES = Path(__file__).parents[2] / "docs" / "guarantees.md"
 def documented() -> dict[str, list[set[str]]]:
     """Return each package's documented errors for the majority and the minority side."""
     text = GUARANTEES.read_text(encoding="utf-8").partition("\n## Partitions\n")[2]
-    rows = re.findall(r"^\| (\w+) \|(.*)\|(.*)\|$", text.partition("\n## ")[0], re.MULTILINE)
+    table = text.partition("\n##")[0]
+    rows = re.findall(r"^\| (\w+)(?:, in memory)? \|(.*)\|(.*)\|$", table, re.MULTILINE)
     return {
         package: [{*re.findall(r"`(\w+Error)`", cell)} for cell in cells]
         for package, *cells in rows[1:]
@@ -94,6 +95,7 @@ def test_both_sides_of_a_partition_work_as_documented_and_then_converge() -> Non
         async with trio.open_nursery() as nursery:
             for each in chain(*uses):
                 nursery.start_soon(each.all)
+        assert documented().keys() == {*PACKAGES}
         for package, expected in documented().items():
             for nodes, errors in zip(uses, expected, strict=True):
                 for each in nodes:

@@ -116,8 +116,11 @@ class LinkUsers:
         while await self._continues():
             key = next(keys)
             self._checker.begun[key] += 1
+            # A client can be ready before the ring has formed. If the member that it follows then
+            # loses the leader, the first ring epoch arrives only once the client has failed over.
+            timeout = INCR_TIMEOUT if self._node.kv._ring().revision else INCR_TIMEOUT + STALE_AFTER
             with self._required("link.incr"):
-                self._checker.counted(key, await bucket.incr(key, timeout=INCR_TIMEOUT))
+                self._checker.counted(key, await bucket.incr(key, timeout=timeout))
 
     async def _change(self) -> None:
         while self._node._kernel.settings.client and await self._continues():
