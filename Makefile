@@ -14,7 +14,7 @@
 #   make bench                        the benchmarks in benchmarks/, one table each
 #   make chart                        measures only the README's speed chart, and redraws it
 #   make scale                        thousands of simulated nodes: measures and charts traffic and latency
-#   make docs                         writes docs/settings.md, docs/cli.md and microos/blocking.pyi from the code
+#   make docs                         writes the generated reference pages and microos/blocking.pyi from the code
 #   make site                         builds the documentation site in build/site
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
@@ -146,3 +146,4 @@ docs: $(READY) .venv/group-format
 
 site: $(READY) .venv/group-site
 	$(BIN)/zensical build --strict
+	$(BIN)/python docs/check_site.py

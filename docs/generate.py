@@ -1,8 +1,8 @@
-"""Generates docs/settings.md, docs/cli.md and microos/blocking.pyi. Run it with `make docs`.
+"""Generates the reference pages and microos/blocking.pyi. Run it with `make docs`.
 
-The settings reference is built from the annotations and docstrings in `microos/settings.py`, the
-CLI reference from the commands' help text, and the stub from the node's methods
-(`blocking_stub.py`). `tests/test_docs.py` fails if any of them is out of date.
+The CLI reference is built from the commands' help text, the catalogs from declarations and
+docstrings (`catalogs.py`), and the stub from the node's methods (`blocking_stub.py`).
+`tests/test_docs.py` fails if any of them is out of date.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from __future__ import annotations
 import argparse
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import click
 
 import blocking_stub
-from microos._base.fields import field_types, get_field
+import catalogs
 from microos._cli import daemon as node
 from microos._cli import dev, recover, run
 from microos._cli.commands import cli
 from microos._cli.runners import RUNNERS
-from microos.settings import Settings
 
 ROOT = Path(__file__).parents[1]
 
@@ -45,18 +45,15 @@ Durations are in seconds, unless you add a unit as in `500ms`, `5m` or `1h`.
 In Python, `Settings.local()`, `Settings.lan()` and `Settings.wan()` use only the preset and their
 arguments.
 
-## All settings
+`microos-node --print-settings` prints all settings with their effective values for the current
+environment. The output is a valid `microos.toml`.
 
-The values below are the defaults of the `lan` preset. `microos-node --print-settings` prints the
-same listing with the effective values for the current environment. The output is a valid
-`microos.toml`.
+## Presets
 
-```toml
-{explained}```
+Choose a preset with `preset` in the file, or with `MICROOS_PRESET`. The defaults on this page are
+those of `lan`, followed by those of the other presets where they differ.
 
-## Differences between the presets
-
-{presets}
+{entries}
 """
 
 COMMANDS = """\
@@ -105,18 +102,7 @@ All commands except `run` and `dev` accept these options, before or after the co
 
 def settings_manual() -> str:
     """Return the text of docs/settings.md."""
-    return SETTINGS.format(explained=Settings.lan().explain(), presets=table_of_presets())
-
-
-def table_of_presets() -> str:
-    """Return the settings that differ between presets, as a Markdown table."""
-    presets = {"local": Settings.local(), "lan": Settings.lan(), "wan": Settings.wan()}
-    lines = [f"| setting | {' | '.join(presets)} |", f"|---|{'---|' * len(presets)}"]
-    for name in field_types(Settings):
-        values = [str(get_field(preset, name)) for preset in presets.values()]
-        if len(set(values)) > 1:
-            lines.append(f"| `{name}` | {' | '.join(values)} |")
-    return "\n".join(lines)
+    return SETTINGS.format(entries="\n\n".join(catalogs.setting_entries()))
 
 
 def command_manual() -> str:
@@ -155,7 +141,9 @@ def command_sections(
 ) -> Iterator[str]:
     """Yield a command's heading, help and non-global options, then recurse into subcommands."""
     places = [p.make_metavar(click.Context(command)) for p in command.params if is_argument(p)]
-    yield f"## {' '.join([name, *places])}".replace("[", r"\[")  # Escape Markdown link syntax.
+    yield f"## {name}"
+    if places:
+        yield f"Usage: `{' '.join([name, *places])}`"
     yield "\n\n".join(paragraphs(inspect.cleandoc(command.help or "")))
     options = [option for p in command.params if (option := option_of(p))]
     if options := [option for option in options if option not in shared]:
@@ -194,10 +182,17 @@ def table(rows: list[tuple[str, str]]) -> str:
     return "\n".join(["| Option | Description |", "|---|---|", *lines])
 
 
-GENERATORS = {
+GENERATORS: dict[str, Callable[[], str]] = {
     "docs/settings.md": settings_manual,
     "docs/cli.md": command_manual,
+    "docs/reference/metrics-catalog.md": catalogs.metrics_catalog,
+    "docs/reference/error-catalog.md": catalogs.error_catalog,
     "microos/blocking.pyi": blocking_stub.stub,
+    **{
+        str(page.relative_to(ROOT)): partial(catalogs.with_names, page)
+        for page in sorted((ROOT / "docs/reference").glob("*.md"))
+        if "\n::: " in page.read_text(encoding="utf-8")
+    },
 }
 
 

@@ -125,7 +125,7 @@ class UnavailableError(MicroosError):
         []
     """
 
-    reason = "deadline"
+    reason: str = "deadline"
 
 
 class NoMemberError(UnavailableError):
@@ -142,7 +142,7 @@ class NoMemberError(UnavailableError):
         unknown_service
     """
 
-    reason = "unknown_service"
+    reason: str = "unknown_service"
 
 
 class NoQuorumError(UnavailableError):
@@ -158,7 +158,7 @@ class NoQuorumError(UnavailableError):
         ...     limit = node.config.get("orders.limit")  # Fall back to the local replica.
     """
 
-    reason = "voters"
+    reason: str = "voters"
 
 
 class OverloadedError(UnavailableError):
@@ -176,7 +176,7 @@ class OverloadedError(UnavailableError):
         ...         return []  # Degrade rather than add to the load.
     """
 
-    reason = "queue_full"
+    reason: str = "queue_full"
 
 
 class CircuitOpenError(UnavailableError):
@@ -193,7 +193,7 @@ class CircuitOpenError(UnavailableError):
         ...         return "3 to 5 days"
     """
 
-    reason = "open"
+    reason: str = "open"
 
 
 class UncertainError(MicroosError):
@@ -212,7 +212,7 @@ class UncertainError(MicroosError):
         ...         return await node.call(status, order)  # Don't charge twice.
     """
 
-    reason = "deadline"
+    reason: str = "deadline"
 
 
 class RejectedError(MicroosError):
@@ -239,7 +239,7 @@ class RejectedError(MicroosError):
         sold_out
     """
 
-    reason = "bad_request"
+    reason: str = "bad_request"
 
 
 class UnauthorizedError(RejectedError):
@@ -260,7 +260,7 @@ class UnauthorizedError(RejectedError):
         unauthenticated
     """
 
-    reason = "forbidden"
+    reason: str = "forbidden"
 
 
 class ConflictError(RejectedError):
@@ -278,7 +278,7 @@ class ConflictError(RejectedError):
         version
     """
 
-    reason = "version"
+    reason: str = "version"
 
 
 class LimitError(RejectedError):
@@ -294,7 +294,7 @@ class LimitError(RejectedError):
         size
     """
 
-    reason = "size"
+    reason: str = "size"
 
 
 class RemoteError(MicroosError):
@@ -317,7 +317,7 @@ class RemoteError(MicroosError):
         builtins.ZeroDivisionError
     """
 
-    reason = "handler"
+    reason: str = "handler"
 
 
 class LeaseLostError(MicroosError):
@@ -334,7 +334,7 @@ class LeaseLostError(MicroosError):
         building the report
     """
 
-    reason = "expired"
+    reason: str = "expired"
 
 
 class ProtocolError(MicroosError):
@@ -364,7 +364,7 @@ class RemoteProtocolError(ProtocolError):
         ...         print(f"prices sent an invalid response: {error}")
     """
 
-    reason = "remote"
+    reason: str = "remote"
 
 
 class LocalProtocolError(ProtocolError):
@@ -378,7 +378,7 @@ class LocalProtocolError(ProtocolError):
         1
     """
 
-    reason = "local"
+    reason: str = "local"
 
 
 class StorageError(MicroosError):
@@ -396,7 +396,7 @@ class StorageError(MicroosError):
         ...         raise SystemExit(f"cannot use the data directory: {error}")
     """
 
-    reason = "failed"
+    reason: str = "failed"
 
 
 class ShutdownError(MicroosError):
@@ -415,7 +415,7 @@ class ShutdownError(MicroosError):
         ...         raise SystemExit(f"incomplete handover ({error.reason}): {error}")
     """
 
-    reason = "stalled"
+    reason: str = "stalled"
 
 
 class SettingsError(MicroosError, ValueError):
@@ -432,11 +432,11 @@ class SettingsError(MicroosError, ValueError):
         ('ring.weight: expected an integer >= 1 and <= 16, got 0',)
     """
 
-    reason = "settings"
+    reason: str = "settings"
 
     def __init__(self, errors: Sequence[str]) -> None:
         super().__init__("\n".join(errors), errors=tuple(errors))
-        self.errors = tuple(errors)
+        self.errors: tuple[str, ...] = tuple(errors)
         """One message for each invalid setting."""
 
 

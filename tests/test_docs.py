@@ -48,13 +48,13 @@ def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
         f"made = runpy.run_path({str(ROOT / 'docs' / 'generate.py')!r})\n"
         "for name, text in made['GENERATORS'].items():\n"
         "    path = pathlib.Path(sys.argv[1], name)\n"
-        "    path.parent.mkdir(exist_ok=True)\n"
+        "    path.parent.mkdir(parents=True, exist_ok=True)\n"
         "    path.write_text(text(), encoding='utf-8')"
     )
     subprocess.run([sys.executable, "-c", code, str(tmp_path)], check=True, cwd=tmp_path)
 
     files = [made for made in sorted(tmp_path.rglob("*")) if made.is_file()]
-    assert len(files) == 3
+    assert len(files) > 20
     for made in files:
         name = made.relative_to(tmp_path)
         assert unformatted(ROOT / name) == unformatted(made), f"{name}: run `make docs`"

@@ -76,7 +76,7 @@ class _AtomicNumber:
     __slots__ = ("value",)
 
     def __init__(self) -> None:
-        self.value = 0.0
+        self.value: float = 0.0
         """The current value."""
 
     def read(self) -> float:
@@ -287,11 +287,11 @@ class Metric(Generic[S]):
                     f"metric {name!r}: invalid name {each!r}; names cannot start with a digit and "
                     "may contain only letters, digits and underscores"
                 )
-        self.name = name.removesuffix("_total") if self.kind == "counter" else name
+        self.name: str = name.removesuffix("_total") if self.kind == "counter" else name
         """The metric name, without the `_total` suffix in the case of a counter."""
-        self.help = help
+        self.help: str = help
         """A description of what the metric measures."""
-        self.label_names = tuple(labels)
+        self.label_names: tuple[str, ...] = tuple(labels)
         """The label names, in order."""
         self._defaults = dict(labels) if isinstance(labels, Mapping) else {}
         self._series: dict[tuple[str, ...], S] = {}
@@ -391,7 +391,7 @@ class Counter(Metric[CounterSeries]):
         1.0
     """
 
-    kind = "counter"
+    kind: ClassVar[str] = "counter"
     _new_series = CounterSeries
 
     def inc(self, amount: float = 1.0) -> None:
@@ -434,7 +434,7 @@ class Gauge(Metric[GaugeSeries]):
         9.0
     """
 
-    kind = "gauge"
+    kind: ClassVar[str] = "gauge"
     _new_series = GaugeSeries
 
     def set(self, value: float) -> None:
@@ -492,7 +492,7 @@ class Histogram(Metric[HistogramSeries]):
         0.02
     """
 
-    kind = "histogram"
+    kind: ClassVar[str] = "histogram"
     _new_series = HistogramSeries
 
     def __init__(

@@ -188,5 +188,5 @@ def prometheus_client_collectors(*, counts: bool) -> list[Any]:
     ]
 
 
-registry = Registry()
+registry: Registry = Registry()
 """The process-wide default registry, which also includes the metrics of any open node."""

@@ -120,7 +120,7 @@ class Table(Handle, Generic[T]):
                 f"invalid table name {name!r}: must start with a letter, contain only letters, "
                 f"digits and underscores, and be at most {limits.DB_NAME_LENGTH} characters long"
             )
-        self.name = name
+        self.name: str = name
         """The name of the table."""
         self._call = call
         self._events = events

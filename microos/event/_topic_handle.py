@@ -45,7 +45,7 @@ class Topic(Handle, Generic[T]):
     def __init__(
         self, name: str, type: Any, writer: EventWriter, reads: StoreReads, tasks: Callable[[], Any]
     ) -> None:
-        self.name = name
+        self.name: str = name
         """The topic name or pattern that this handle was created with."""
         self._writer = writer
         self._reads = reads

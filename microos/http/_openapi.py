@@ -1,7 +1,7 @@
 """Generates the OpenAPI document of the HTTP API from the declarations of the admin operations.
 
-The document also describes the running services: for each service endpoint, `POST /calls` has a
-request body schema that includes the endpoint's parameter types.
+The document also describes the running services: each service endpoint has its own path,
+`/calls/SERVICE.ENDPOINT`, with the types of its parameters and its result.
 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """
@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from importlib.metadata import version
 from typing import Any, get_origin
+from urllib.parse import quote
 
 import msgspec
 import msgspec.inspect
@@ -83,7 +84,9 @@ def document(
             **_request(binding, schemas),
             "responses": _success(binding, result, meta) | ERROR_RESPONSES,
         }
-    _add_endpoints(schemas, endpoints)
+    for name, schema in endpoints.items():
+        call = _call(name, schema, schemas, meta)
+        paths[f"/calls/{quote(name)}"] = {"post": paths["/calls/{endpoint}"]["post"] | call}
     failure = _response("The request failed.", JSON, _object(error=error))
     return {
         "openapi": "3.1.0",
@@ -176,33 +179,31 @@ def _field_descriptions(struct: type) -> list[tuple[str, str]]:
     return list(field_docstrings(struct))
 
 
-def _add_endpoints(schemas: Schema, endpoints: Mapping[str, Schema]) -> None:
-    """Restrict the request and result schemas of `POST /calls` to the running endpoints."""
-    calls, results = {}, []
-    timeout = schemas["CallCollectArguments"]["properties"]["timeout_s"]
-    for name, schema in endpoints.items():
-        prefix = re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)
-        for inner, definition in schema.get("$defs", {}).items():
-            schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
-        arguments, result = _rewrite_refs(list(signature_of({**schema, "$defs": {}})), prefix)
-        schemas[prefix] = {
-            "type": "object",
-            "properties": {
-                "endpoint": {"const": name},
-                "arguments": {**arguments, "additionalProperties": False},
-                "timeout_s": timeout,
-            },
-            "required": ["endpoint", *(["arguments"] if arguments["required"] else [])],
-            "additionalProperties": False,
-        }
-        calls[name] = REF.format(name=prefix)
-        results.append(_array(result) if "yields" in schema else result)
-    if calls:
-        schemas["CallCollectArguments"] = {
-            "oneOf": [{"$ref": ref} for ref in calls.values()],
-            "discriminator": {"propertyName": "endpoint", "mapping": calls},
-        }
-        schemas["CallOutcome"]["properties"]["result"]["anyOf"] = results
+def _call(name: str, schema: Schema, schemas: Schema, meta: Schema) -> Schema:
+    """Describe a call of one service endpoint, and add the endpoint's types to `schemas`."""
+    prefix = re.sub(r"[^\w.-]", lambda match: f"-{ord(match[0]):x}", name, flags=re.ASCII)
+    for inner, definition in schema.get("$defs", {}).items():
+        schemas[f"{prefix}.{inner}"] = _rewrite_refs(definition, prefix)
+    arguments, result = _rewrite_refs(list(signature_of({**schema, "$defs": {}})), prefix)
+    arguments["additionalProperties"] = False
+    required = ["arguments"] if arguments["required"] else []
+    body = _narrow(schemas["CallCollectArguments"], arguments=arguments)
+    data = _narrow(schemas["CallOutcome"], result=_array(result) if "yields" in schema else result)
+    content = {JSON: {"schema": body | {"required": required}}}
+    return {
+        "operationId": f"call.{prefix}",
+        "summary": f"Call {name}.",
+        "parameters": [],
+        "requestBody": {"required": True, "content": content},
+        "responses": {"200": _response("The result.", JSON, _object(meta=meta, data=data))}
+        | ERROR_RESPONSES,
+    }
+
+
+def _narrow(schema: Schema, **properties: Schema) -> Schema:
+    """Return an anonymous copy of an object's schema, with some of its properties replaced."""
+    kept = {key: value for key, value in schema.items() if key != "title"}
+    return kept | {"properties": schema["properties"] | properties}
 
 
 def _rewrite_refs(part: Any, prefix: str) -> Any:

@@ -1,7 +1,7 @@
 """The HTTP API's response envelopes, and the mapping from errors to status codes.
 
     {"meta": {"coordinator": "a", "nodes": 3, "responded": 2, "missing": [...], ...}, "data": ...}
-    {"error": {"kind": "rejected", "type": "ConflictError", "message": "...", "details": []}}
+    {"error": {"kind": "rejected", "type": "ConflictError", "reason": "version", ...}}
 
 | kind | the request | status |
 |---|---|---|
@@ -107,6 +107,9 @@ class RequestFailure(Struct):
     kind: ErrorKind
     """The error category, which determines whether the client can safely retry."""
     type: str
+    """The name of the exception class."""
+    reason: str
+    """A machine-readable error code, which a handler that rejects a call can choose."""
     message: str
     details: Sequence[InvalidField]
 
@@ -140,16 +143,18 @@ def retry_headers(error: Exception) -> dict[str, str]:
 
 def error_response(error: Exception) -> RawResponse:
     kind, status = classify(error)
-    error_type, facts = type(error), error.facts if isinstance(error, errors.MicroosError) else {}
-    if not isinstance(error, errors.MicroosError):
-        error_type = errors.RejectedError if kind == "rejected" else errors.UnavailableError
-    if isinstance(error, errors.RejectedError | errors.UnavailableError):
-        status = STATUSES.get(str(error.reason), status)
-    details: Any = facts.get("details", ())
+    if isinstance(error, errors.MicroosError):
+        public = error
+    else:
+        public = errors.RejectedError() if kind == "rejected" else errors.UnavailableError()
+    reason = str(public.reason)
+    if isinstance(public, errors.RejectedError | errors.UnavailableError):
+        status = STATUSES.get(reason, status)
+    details: Any = public.facts.get("details", ())
     if isinstance(error.__cause__, msgspec.ValidationError):
         message, _, path = str(error.__cause__).rpartition(" - at `$")
         details = [InvalidField(path.strip("`."), message)] if message else details
-    failure = RequestFailure(kind, error_type.__name__, str(error), details)
+    failure = RequestFailure(kind, type(public).__name__, reason, str(error), details)
     response = json_response({"error": failure}, status)
     response.headers.update(retry_headers(error))
     return response

@@ -136,7 +136,7 @@ class Bucket(Handle, Generic[T]):
                 f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
                 "and must not contain null bytes"
             )
-        self.name = name
+        self.name: str = name
         """The bucket's name."""
         self._ttl = _validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)

@@ -101,7 +101,11 @@ class NearCache:
 
         self.hits = metric(Counter, "hits", "Reads served from the near cache.", "bucket")
         self.misses = metric(Counter, "misses", "Reads that missed the near cache.", "bucket")
-        self._dropped = metric(Counter, "drops", "Entries dropped from the near cache.", "reason")
+        dropped = (
+            "Entries dropped from the near cache: `invalidated` by a write, `evicted` for lack of "
+            "memory, or left `unconfirmed` by a lost connection or a ring change."
+        )
+        self._dropped = metric(Counter, "drops", dropped, "reason")
         self._declined = metric(Counter, "declined", "Keys that an owner had no room to watch.")
         self._entries = metric(Gauge, "entries", "Keys in the near cache.")
         self._bytes = metric(Gauge, "bytes", "Memory used by the near cache.")

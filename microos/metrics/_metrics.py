@@ -159,7 +159,7 @@ class Metrics(Handle):
         self._registry.add_source(self._node_metrics)
         self._delay = Histogram(
             "microos_loop_delay_seconds",
-            "Lag of the node's event loop, in seconds.",
+            "Lag of the node's event loop, in seconds. Above 0.1, something is blocking it.",
             registry=self._registry,
         )
         kernel.tasks.on_start(self._measure_delay)

@@ -141,7 +141,7 @@ def _call_stub(stub: object, arguments: tuple[Any, ...], keywords: dict[str, Any
 
 class _RemoteBase:
     def __init__(self, contract: TypedContract) -> None:
-        self.name = contract.name
+        self.name: str = contract.name
         """The endpoint name, as `service.function`."""
         setattr(self, DECLARATION, contract)
 

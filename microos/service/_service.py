@@ -181,13 +181,13 @@ class Service:
                 f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
                 f"{name!r}"
             )
-        self.name = name
+        self.name: str = name
         """The name by which callers find the service."""
-        self.version = version
+        self.version: str = version
         """The version that this instance announces."""
         self.labels: Mapping[str, str] = MappingProxyType(dict(labels or {}))
         """The labels that this instance announces."""
-        self.adaptive_limit = adaptive_limit
+        self.adaptive_limit: bool = adaptive_limit
         """Whether the service sheds load when queueing would make calls miss their deadlines."""
         self._endpoints: dict[str, Endpoint] = {}
         self._subscriptions: dict[str, Subscription] = {}

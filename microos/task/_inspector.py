@@ -308,7 +308,8 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
         MetricFamily(
             "microos_schedule_skipped_ticks",
             "counter",
-            "Ticks of a cron schedule that passed without a run.",
+            "Ticks of a cron schedule that passed without a run, because they were `missed` (at "
+            "most 1,000 are counted per outage) or `overlapped`.",
             ("task", "reason"),
             [
                 Sample((each.name, reason), getattr(each, reason))

@@ -139,14 +139,14 @@ class Process:
         environment: Mapping[str, str],
         cluster: str,
     ) -> None:
-        self.name = name
+        self.name: str = name
         """The node's name."""
         self._cluster = cluster
-        self.address = f"127.0.0.1:{port}"
+        self.address: str = f"127.0.0.1:{port}"
         """The `HOST:PORT` that the node listens on."""
-        self.data = folder / name
+        self.data: Path = folder / name
         """The data directory."""
-        self.log = folder / f"{name}.log"
+        self.log: Path = folder / f"{name}.log"
         """The file that receives standard output and standard error."""
         self._arguments = arguments
         self._environment = environment
@@ -350,7 +350,7 @@ class Processes:
     """The cluster name."""
 
     def __init__(self, folder: Path, **environment: str) -> None:
-        self.folder = folder
+        self.folder: Path = folder
         """The directory that holds the data directories and log files."""
         self._environment = {**FAST_BOOTSTRAP, **environment}
         self._nodes: dict[str, Process] = {}

@@ -122,8 +122,8 @@ def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) ->
     headers = gateway.token("microos:service:write", "shop:order")
 
     def call(endpoint: str, arguments: Any, **more: str) -> Any:
-        asked = {"endpoint": endpoint, "arguments": arguments}
-        status, data = gateway.ask("POST", "/calls", headers | more, json=asked)
+        asked = {"arguments": arguments}
+        status, data = gateway.ask("POST", f"/calls/{endpoint}", headers | more, json=asked)
         assert status == 200, data
         assert (data["node"], len(data["trace_id"])) == ("shop-1", 32)
         return data["result"]
@@ -140,10 +140,11 @@ def test_a_call_over_http_reaches_a_service_on_another_node(gateway: Gateway) ->
 
 
 def test_an_endless_stream_is_cut_off_at_the_timeout(gateway: Gateway) -> None:
-    asked = {"endpoint": "shop.numbers", "arguments": [-1], "timeout_s": 0.2}
+    asked = {"arguments": [-1], "timeout_s": 0.2}
+    headers = gateway.token("microos:service:write")
 
     def first_items() -> Any:
-        _, data = gateway.ask("POST", "/calls", gateway.token("microos:service:write"), json=asked)
+        _, data = gateway.ask("POST", "/calls/shop.numbers", headers, json=asked)
         return data.get("result", [])[:3]
 
     eventually(lambda: first_items() == [0, 1, 2], "some items arrive in time")
@@ -178,11 +179,26 @@ def test_the_status_of_a_failed_call_says_what_to_do_next(
     gateway: Gateway, status: int, kind: str, path: str, asked: dict[str, Any]
 ) -> None:
     headers = gateway.token("microos:service:write")
+    body = {name: value for name, value in asked.items() if name != "endpoint"}
 
-    found, error = gateway.ask("POST", "/calls", headers, json=asked)
+    found, error = gateway.ask("POST", f"/calls/{asked['endpoint']}", headers, json=body)
 
     assert (found, error["kind"]) == (status, kind), error
     assert [each["path"] for each in error["details"]] == [path] * bool(path), error
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "reason"),
+    [("shop.price", "bad_request"), ("shop.order", "forbidden"), ("shpo.price", "unknown_service")],
+)
+def test_a_failed_call_has_a_machine_readable_reason(
+    gateway: Gateway, endpoint: str, reason: str
+) -> None:
+    headers = gateway.token("microos:service:write")
+
+    _, error = gateway.ask("POST", f"/calls/{endpoint}", headers, json={})
+
+    assert error["reason"] == reason
 
 
 @pytest.mark.parametrize("path", ["/store/carts/ann/1", "/config/limits"])
@@ -297,9 +313,10 @@ def test_all_responses_are_described_by_the_openapi_document(
     headers = gateway.token("microos:admin")
     response = httpx.get(f"{gateway.url}/openapi.json", headers=headers, timeout=TIMEOUT)
     schemas = response.json()["components"]["schemas"]
-    assert schemas["shop.price"]["properties"]["arguments"]["required"] == ["item"]
+    request = response.json()["paths"]["/calls/shop.price"]["post"]["requestBody"]
+    body = request["content"]["application/json"]["schema"]
+    assert body["properties"]["arguments"]["required"] == ["item"]
     assert schemas["shop.price.Item"]["required"] == ["name"]
-    assert "shop.price" in schemas["CallCollectArguments"]["discriminator"]["mapping"]
 
     # Streams never end, and this test's handlers fail or reject input that a schema can't rule out.
     options = (

@@ -82,8 +82,7 @@ def test_an_operation_is_unreachable_unless_it_declares_a_route(connect: Connect
     for method in ("GET", "POST"):
         for path in ("/greet", "/greet/ann", "/account.list", "/account/list", "/backup"):
             assert client.request(method, path).status_code == 404
-    call = {"endpoint": "microos.greet", "arguments": ["ann"]}
-    assert client.post("/calls", json=call).status_code == 404
+    assert client.post("/calls/microos.greet", json={"arguments": ["ann"]}).status_code == 404
 
 
 def test_operations_that_administer_the_cluster_are_not_exposed() -> None:

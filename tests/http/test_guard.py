@@ -190,7 +190,7 @@ def test_cross_site_requests_cannot_make_changes_with_an_account(
     app = create_app(SimpleNamespace(http_token=TOKEN, auth=auth))
     headers = {"authorization": "Bearer a.b.c", **headers}
 
-    assert ask(app, headers, path="/api/v1/calls", method="POST")[0] == status
+    assert ask(app, headers, path="/api/v1/calls/shop.price", method="POST")[0] == status
 
 
 def test_without_a_token_only_health_and_metrics_are_served() -> None:

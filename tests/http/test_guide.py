@@ -1,4 +1,4 @@
-"""Runs the application and the commands in docs/http.md."""
+"""Runs the code and the commands in docs/http.md and docs/guides/other-languages.md."""
 
 from __future__ import annotations
 
@@ -14,15 +14,11 @@ from typing import Any
 import pytest
 
 from tests.proc.processes import TIMEOUT, free_port
+from tests.servers.programs import npm_package
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
-GUIDE = Path(__file__).parents[2] / "docs" / "http.md"
-
-READY = """
-until microos call shop.price '"book"'; do sleep 1; done
-exec > answers
-"""
+ROOT = Path(__file__).parents[2]
 
 
 def json_of(text: str) -> list[Any]:
@@ -35,23 +31,30 @@ def json_of(text: str) -> list[Any]:
     return found
 
 
-def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
-    guide, own = GUIDE.read_text(encoding="utf-8"), f"127.0.0.1:{free_port()}"
+def read_guide(name: str) -> str:
+    """Return a page of the documentation, with free ports in place of the default ones."""
+    guide, own = (ROOT / "docs" / name).read_text(encoding="utf-8"), f"127.0.0.1:{free_port()}"
     guide = guide.replace("127.0.0.1:7946", own).replace("7980", str(free_port()))
-    guide = guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
-    # This response never ends.
-    guide = re.sub("^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", guide, flags=re.MULTILINE)
-    (application,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
-    (tmp_path / "shop.py").write_text(application)
-    start, *requests = re.findall(r"```sh\n(.*?)```", guide, re.DOTALL)
+    return guide.replace("microos-node ", f"microos-node --bind {own} --data-dir data ")
 
+
+def blocks(guide: str, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", guide, re.DOTALL)
+
+
+def run_commands(guide: str, folder: Path, ready: str) -> str:
+    """Start a guide's nodes, wait until `ready` succeeds, and return the output of the rest."""
+    (application,) = blocks(guide, "python")
+    (folder / "shop.py").write_text(application)
+    start, *rest = blocks(guide, "sh")
+    script = ["set -eu", "exec > log 2>&1", start, f"until {ready}; do sleep 1; done"]
     shell = subprocess.Popen(
-        ["bash", "-c", "\n".join(["set -eu", "exec > log 2>&1", start, READY, *requests])],
-        cwd=tmp_path,
+        ["bash", "-c", "\n".join([*script, "exec > output", *rest])],
+        cwd=folder,
         env={
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "MICROOS_NODE": str(tmp_path / "data"),
+            "MICROOS_NODE": str(folder / "data"),
         },
         start_new_session=True,
     )
@@ -59,11 +62,50 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
         code = shell.wait(3 * TIMEOUT)
     finally:
         os.killpg(shell.pid, signal.SIGKILL)  # Kill the background processes too.
+    output = (folder / "output").read_text()
+    assert code == 0, (folder / "log").read_text() + output
+    return output
 
-    assert code == 0, (tmp_path / "log").read_text()
-    responses = json_of((tmp_path / "answers").read_text())
+
+def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
+    # This response never ends.
+    guide = re.sub("(?m)^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", read_guide("http.md"))
+
+    responses = json_of(run_commands(guide, tmp_path, """microos call shop.price '"book"'"""))
+
     assert responses[0]["data"]["result"] == 1990
     assert [each["data"]["version"] for each in responses[2:4]] == [1, 2]
     assert '"order.placed"' in (tmp_path / "tail").read_text()
     assert json.loads((tmp_path / "api.json").read_text())["openapi"] == "3.1.0"
-    assert len(responses) + 3 == "\n".join(requests).count("curl ")  # The others print no JSON.
+    requests = "\n".join(blocks(guide, "sh"))
+    assert len(responses) + 3 == requests.count("curl ")  # The others print no JSON.
+
+
+@pytest.mark.srv
+def test_a_generated_typescript_client_is_typed_and_calls_a_service(tmp_path: Path) -> None:
+    guide = read_guide("guides/other-languages.md")
+    (packages,) = re.findall("npm install (.*)", guide)
+    for package in packages.split():
+        name, _, version = package.rpartition("@")
+        assert json.loads((npm_package(name) / "package.json").read_text())["version"] == version
+    (tmp_path / "node_modules").symlink_to(npm_package("typescript").parent)
+    guide = guide.replace(f"npm install {packages}", "").replace("npx ", "")
+    (client,), (expected,) = blocks(guide, "typescript"), blocks(guide, "text")
+    (tmp_path / "client.mts").write_text(client)
+
+    output = run_commands(guide, tmp_path, "microos schema shop.order")
+
+    assert output.endswith(expected)
+    mistakes = [
+        'api.POST("/calls/shop.ordre", { body: {} });',
+        'api.POST("/calls/shop.order", { body: { arguments: { item: 1 } } });',
+        'api.POST("/calls/shop.order", { body: { arguments: { item: "book" } } })'
+        ".then(({ data }) => data?.data.result.dollars);",
+    ]
+    (tmp_path / "client.mts").write_text(client + "\n".join(mistakes))
+    (command,) = re.findall("(?m)^tsc .*", guide)
+    checked = subprocess.run(
+        command.split(), cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    lines = {int(line) for line in re.findall(r"client\.mts\((\d+),", checked.stdout)}
+    assert sorted(line - client.count("\n") for line in lines) == [1, 2, 3], checked.stdout

@@ -36,7 +36,7 @@ class CallOutcome(Struct):
     trace_id: str
 
 
-@view("call.collect", "POST /calls", scope="microos:service:write", resource="call")
+@view("call.collect", "POST /calls/{endpoint}", scope="microos:service:write", resource="call")
 async def call(
     node: Node,
     endpoint: EndpointName,

@@ -174,7 +174,7 @@ class Cluster(AccountAccess):
         """
         self._sim = Simulation(seed)
         settings = settings or Settings.local()
-        self.settings = settings.replace(event={"platform": platform_events})
+        self.settings: Settings = settings.replace(event={"platform": platform_events})
         """The settings that all nodes share."""
         self._sync_ns = sync_ns
         self._services = services

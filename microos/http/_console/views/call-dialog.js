@@ -191,7 +191,7 @@ export function CallDialog({ service, endpoint, onClose }) {
   const onSubmit = (event) => {
     event.preventDefault();
     setCall({ pending: true });
-    api.send("POST", "/calls", { endpoint: name, arguments: value, timeout_s: 5 }).then(
+    api.send("POST", `/calls/${encodeURIComponent(name)}`, { arguments: value, timeout_s: 5 }).then(
       ({ data }) => setCall({ result: data }),
       (error) => setCall({ error }),
     );

@@ -1,0 +1,30 @@
+"""Griffe extensions that adapt our docstring conventions to the site's Python reference."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import griffe
+
+
+class SingularExamples(griffe.Extension):
+    """Renders the `Example:` section of a docstring as a Python session.
+
+    Griffe only recognizes the plural, `Examples:`. It treats the singular as an admonition
+    containing Markdown, in which the `>>>` prompts would become nested block quotes.
+    """
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring:
+            obj.docstring.value = re.sub(r"(?m)^Example:$", "Examples:", obj.docstring.value)
+
+
+class InternalConstructors(griffe.Extension):
+    """Hides constructors without documented arguments, which applications don't call."""
+
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        if constructor := cls.members.get("__init__"):
+            docstrings = [each.docstring.value for each in (cls, constructor) if each.docstring]
+            if "Args:" not in "".join(docstrings):
+                cls.del_member("__init__")
