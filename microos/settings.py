@@ -963,11 +963,11 @@ class Settings(Section, frozen=True, kw_only=True):
         settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
         return settings
 
-    def _for_client(self, environment: Mapping[str, str]) -> "Settings":
-        """Adapt these settings to client mode, using MICROOS_NODE if no seeds are set."""
+    def _for_client(self, member: str) -> "Settings":
+        """Adapt these settings to client mode, using `member` (MICROOS_NODE) if there are no seeds."""
         seeds = self._with_token().seeds
         if not seeds:
-            seeds = tuple((environment.get("MICROOS_NODE") or DEFAULT_NODE).split(","))
+            seeds = tuple((member or DEFAULT_NODE).split(","))
             try:
                 for seed in seeds:
                     parse_address(seed)

@@ -112,7 +112,8 @@ def open(
             `observe.failures` in `statistics()`, and carries on.
         client: If true, open the node in client mode: it stores no keys and never votes, and is
             removed from the member list when it stops. A client without seeds joins the node named
-            by MICROOS_NODE, or else 127.0.0.1:7946. Defaults to false.
+            by MICROOS_NODE (an address, or a data directory such as `./data`), or else
+            127.0.0.1:7946. Defaults to false.
 
     Raises:
         NoMemberError: If the node is a client without seeds and no member responds. A client with
@@ -142,11 +143,13 @@ def opener(
     client: bool,
     *,
     may_share: bool = True,
+    member: str = "",
 ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
     """Validate the arguments of `open`, and return a function that opens the node.
 
     Args:
         may_share: Whether the application's other processes may share the node's directory.
+        member: The node that a client without seeds joins. Defaults to MICROOS_NODE.
     """
     for service in services:
         if not isinstance(service, Service):
@@ -177,7 +180,13 @@ def opener(
                     "client that joined with a token; keep using that token even after it is spent"
                 ]
             )
-        chosen = chosen._for_client(os.environ)  # det: only without seeds
+        member = member or os.environ.get("MICROOS_NODE", "")  # det: only without seeds
+        if must_connect and "/" in member:
+            from microos._node.directory_client import open_through_directory  # Rarely needed.
+
+            reopen = partial(opener, services, (), chosen, middleware, observe, client)
+            return partial(open_through_directory, member, chosen.cluster, reopen)
+        chosen = chosen._for_client(member)
     if chosen._is_networked and not was_networked:
         # The preset was chosen before the seeds were known.
         chosen = chosen._with_lan_preset()

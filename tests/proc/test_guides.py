@@ -238,12 +238,48 @@ def has_shipped(folder: Folder, count: int) -> bool:
     return folder.log.count("shipping") >= count
 
 
+MANAGE = """\
+import shop
+from django.core.management import execute_from_command_line
+
+execute_from_command_line()
+"""
+
+DJANGO_TEST = """\
+import shop
+from django.test import SimpleTestCase
+
+
+class OrderTest(SimpleTestCase):
+    def test_order(self):
+        self.assertEqual(self.client.post("/orders/book").json()["left"], 99)
+"""
+
+
+@pytest.mark.system
+def test_django_commands_are_clients_and_its_tests_are_isolated(folder: Folder) -> None:
+    files = blocks("django.md", "python")
+    shop = files["shop.py"].replace("microos.blocking.lazy(", "lazy_node(")
+    folder.write({"shop.py": f"from cluster import lazy_node\n{shop}", "manage.py": MANAGE})
+    folder.write({"cluster.py": files["cluster.py"], "tests.py": DJANGO_TEST})
+    folder.environment["MICROOS_DATA_DIR"] = "data"
+    (shell,), (request,) = commands("django.md", "MICROOS_NODE"), commands("django.md", "curl")
+    order = f"{shell} -v 0 -c 'import shop; print(shop.node.call(shop.take, \"book\", 1))' 2>&1"
+
+    assert "NoMemberError: no node of this user responds in ./data" in folder.run(f"! {order}")
+    folder.serve(commands("django.md", "gunicorn")[0])
+    assert json.loads(eventually(lambda: folder.run(request), "the server is up"))["left"] == 99
+    assert "\nOK\n" in folder.run("python manage.py test 2>&1")
+    assert "98" in folder.run(order).splitlines()
+
+
 def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
     folder.write(blocks(CELERY, "python"))
 
     worker = folder.start(commands(CELERY, "microos run")[0])
+    (enqueue,) = commands(CELERY, "MICROOS_NODE")
 
-    assert folder.run("python enqueue.py") == "ordered 5 of book\n", folder.log
+    assert eventually(lambda: folder.run(enqueue), "a worker is up") == "ordered 5 of book\n"
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(TIMEOUT) == 0, folder.log
 
