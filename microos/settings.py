@@ -964,7 +964,7 @@ class Settings(Section, frozen=True, kw_only=True):
         return settings
 
     def _for_client(self, member: str) -> "Settings":
-        """Adapt these settings to client mode, using `member` (MICROOS_NODE) if there are no seeds."""
+        """Adapt these settings to client mode, joining `member` if no seeds are set."""
         seeds = self._with_token().seeds
         if not seeds:
             seeds = tuple((member or DEFAULT_NODE).split(","))

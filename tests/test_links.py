@@ -62,12 +62,18 @@ def links(page: Path) -> list[tuple[Path, str]]:
     ]
 
 
+def has_anchor(page: Path, anchor: str) -> bool:
+    if anchor.startswith("microos.") and "\n::: " in page.read_text(encoding="utf-8"):
+        return True  # `make site` checks the Python API's anchors, which only the site has.
+    return anchor in anchors(page)
+
+
 def broken_links(page: Path) -> list[str]:
     return [
         f"{target.name}#{anchor}"
         for target, anchor in links(page)
         if not target.exists()
-        or (anchor and target.suffix == ".md" and anchor not in anchors(target))
+        or (anchor and target.suffix == ".md" and not has_anchor(target, anchor))
     ]
 
 

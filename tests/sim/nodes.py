@@ -386,7 +386,7 @@ class NodesSimulation(Layer):
         if config.zones:
             settings = settings.replace(ring={"zone": config.zones[machine.number]})
         if machine.is_client:
-            settings = settings._for_client({}).replace(bind=settings.bind)
+            settings = settings._for_client("").replace(bind=settings.bind)
         # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
         faults = [
             fault for fault in settings._validation_errors() if not fault.startswith("bind: ")
