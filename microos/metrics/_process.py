@@ -107,6 +107,20 @@ def claim_share(kernel: Kernel, first: Kernel) -> ProcessShare | None:
         return share if share.kernel() is kernel else None
 
 
+def provisional_share(kernel: Kernel) -> ProcessShare:
+    """Return the process's metrics for a node that doesn't know its cluster's ID yet.
+
+    Its peers may already be collecting them, so leave out what was reported to any cluster.
+    """
+    share = ProcessShare()
+    with _lock:
+        for (pid, _), other in _shares.items():
+            if pid == os.getpid():
+                share._reported |= other._reported
+    share.take_over(kernel)
+    return share
+
+
 def merge_by_name(first: MetricSets, second: MetricSets) -> MetricSets:
     """Add the metrics of `second` whose names are new, such as all but `process_open_fds`."""
     names = {each.name for each in first.values()}

@@ -35,7 +35,7 @@ from microos._telemetry.metric_registry import registry
 from microos._telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.gossip.members import GossipMember
-from microos.metrics._process import ProcessShare, claim_share, merge_by_name
+from microos.metrics._process import ProcessShare, claim_share, merge_by_name, provisional_share
 from microos.metrics._reports import (
     STORED_FACTOR,
     ClusterReport,
@@ -108,7 +108,7 @@ class MetricReporter:
             first = next((each for each in siblings if each.local.cluster_id == cluster_id), kernel)
             self._share = claim_share(kernel, first)
         elif self._share is None and len(siblings) <= 1:
-            self._share = ProcessShare()
+            self._share = provisional_share(kernel)
         return self._share
 
     def _report(self, request: MetricRequest, computed: MetricSets) -> MetricReport:

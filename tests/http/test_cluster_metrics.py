@@ -72,6 +72,24 @@ with client_node(), client_node():
     print(urllib.request.urlopen(sys.argv[1]).read().decode())
 """
 
+REOPENED_NODE = """
+import sys, urllib.request
+from unittest.mock import patch
+
+def scrape():
+    print(urllib.request.urlopen(sys.argv[1]).read().decode())
+
+with client_node():
+    count()
+with client_node() as node:
+    node.wait_ready()
+    count()
+    # Gossip lists a starting node a moment before that node learns the cluster's ID.
+    with patch("microos._cluster.local_node.LocalNode.cluster_id", b""):
+        scrape()
+    scrape()
+"""
+
 
 @contextmanager
 def start_daemons(directory: Path, count: int) -> Iterator[tuple[Processes, list[str]]]:
@@ -120,6 +138,15 @@ def test_each_count_of_a_process_is_reported_once(tmp_path: Path, mode: str) -> 
     assert total("microos_collector_up", collector="application", service="shop") == 0
     assert total("build_info", commit="abc") == total("phase", phase="on") == (mode == "default")
     assert "_created" not in text
+
+
+@pytest.mark.system
+def test_a_reopened_node_omits_its_predecessors_counts_while_it_joins(tmp_path: Path) -> None:
+    with start_daemons(tmp_path, 1) as (nodes, (target,)):
+        text = run_worker(nodes, REOPENED_NODE, f"http://{target}/metrics/cluster")
+
+    orders = [line for line in text.splitlines() if line.startswith("orders_total")]
+    assert [line.split()[-1] for line in orders] == ["2", "2"]
 
 
 def test_a_scrape_needs_a_token_once_the_policy_is_enforced() -> None:
