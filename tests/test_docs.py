@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import ast
 import importlib
-import json
 import re
-import shlex
 import subprocess
 import sys
-from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
-import yaml
 
-from microos._cli.daemon import parser
 from microos._telemetry import process_metrics as process
-from microos.settings import Settings
 from tests.sim.scenario import Cluster, run_cluster
 
 ROOT = Path(__file__).parents[1]
@@ -86,47 +80,6 @@ def test_the_site_navigation_lists_all_pages() -> None:
 
     docs = ROOT / "docs"
     assert sorted(listed) == sorted(str(page.relative_to(docs)) for page in docs.rglob("*.md"))
-
-
-def blocks(page: str, language: str) -> list[str]:
-    """Return a page's code blocks in the given language."""
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
-    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
-
-
-def test_supervisors_start_nodes_with_valid_options_and_wait_until_they_stop() -> None:
-    unit = ConfigParser()
-    unit.read_string(blocks("deployment.md", "ini")[0].replace("\\\n", ""))
-    [image] = blocks("deployment.md", "dockerfile")
-    *_, stateful_set = yaml.safe_load_all(blocks("deployment.md", "yaml")[0])
-    pod = stateful_set["spec"]["template"]["spec"]
-
-    for command in (
-        shlex.split(unit["Service"]["ExecStart"]),
-        json.loads(image.partition("ENTRYPOINT")[2]),
-        pod["containers"][0]["command"],
-    ):
-        assert Path(command[0]).name == "microos-node"
-        parser().parse_args(command[1:])
-    assert int(unit["Service"]["TimeoutStopSec"]) > 2 * Settings().shutdown.grace_period
-    assert pod["terminationGracePeriodSeconds"] > 2 * Settings().shutdown.grace_period
-
-
-@pytest.mark.system
-def test_kubernetes_accepts_the_manifests() -> None:
-    import kubernetes_validate  # Only `make test-all` installs its 100 MB of schemas.
-
-    manifests = [
-        manifest
-        for text in blocks("deployment.md", "yaml")
-        for manifest in yaml.safe_load_all(text)
-    ]
-
-    for manifest in manifests:
-        kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
-
-    kinds = [manifest["kind"] for manifest in manifests]
-    assert kinds == ["Service", "PodDisruptionBudget", "StatefulSet", "Deployment"]
 
 
 def test_metrics_in_tables_exist() -> None:

@@ -1,4 +1,4 @@
-# An example configuration for a microos cluster. Replace the targets with your own.
+# The targets are the nodes of compose.yaml. For any other cluster, replace them with your own.
 global:
   scrape_interval: 15s
   scrape_timeout: 15s
@@ -17,4 +17,4 @@ scrape_configs:
     static_configs:
       # List several nodes, so that monitoring survives the loss of one. If their scrapes overlap,
       # Prometheus warns about out-of-order samples and drops the older one, which loses no counts.
-      - targets: ["10.0.0.5:7980", "10.0.0.6:7980", "10.0.0.7:7980"]
+      - targets: ["microos-1:7980", "microos-2:7980", "microos-3:7980"]

@@ -328,34 +328,6 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
     assert re.match("9 passed", found), found
 
 
-@pytest.mark.linux("loopback addresses other than 127.0.0.1")
-@pytest.mark.system
-def test_three_machines_form_a_secured_cluster(folder: Folder) -> None:
-    """Each machine is represented by its own loopback address."""
-    port = free_port()
-    found = blocks("../deployment.md", "sh")
-    ours = {
-        name: code.replace("10.0.0.", "127.0.0.").replace("7946", str(port))
-        for name, code in found.items()
-    }
-    (secret,) = [code for code in ours.values() if "keygen" in code]
-    folder.write(
-        {
-            "machines.sh": ours["machines"] + "wait\n",
-            "questions.sh": "set -e\n" + ours["questions"],
-        }
-    )
-    folder.run(secret)
-
-    folder.start("bash machines.sh")
-
-    eventually(
-        lambda: folder.run("bash questions.sh").count("alive") == 3,
-        f"all nodes respond: {folder.log}",
-        timeout=4 * TIMEOUT,  # On a busy machine, `doctor` reports a stalled node for a minute.
-    )
-
-
 SHOP = """\
 ```sh
 export MICROOS_SECRET="$(microos keygen)"

@@ -23,13 +23,13 @@ def extend_path() -> None:
     programs = [
         *(chromium, SERVERS / "usr/bin", SERVERS / "usr/sbin"),
         *(SERVERS / "node_modules/.bin", node),
+        *(SERVERS / "kubernetes-helm/bin", SERVERS / "docker-compose/bin"),
         *(*SERVERS.glob(postgresql), *Path("/").glob(postgresql)),
     ]
     _prepend("PATH", programs)
     libraries = SERVERS.glob("usr/lib/*-linux-gnu")
-    _prepend(
-        "LD_LIBRARY_PATH", [path for each in libraries for path in (each, each / "pulseaudio")]
-    )
+    folders = ("", "pulseaudio", "systemd")
+    _prepend("LD_LIBRARY_PATH", [each / folder for each in libraries for folder in folders])
 
 
 def program(name: str) -> Path:

@@ -1,0 +1,25 @@
+# A microos node. Build it from the root of the repository:
+#
+#     docker build --file deploy/Dockerfile --tag microos .
+FROM python:3.13-slim
+
+# Add the extras of any external engines, as in `auth,cli,http,redis`.
+ARG EXTRAS=auth,cli,http
+COPY LICENSE README.md constraints.txt pyproject.toml /src/
+COPY microos /src/microos
+RUN pip install --no-cache-dir --constraint /src/constraints.txt "/src[${EXTRAS}]" \
+    && install -d -o 10001 -g 10001 /data
+
+# The ID is numeric so that Kubernetes can verify `runAsNonRoot`.
+USER 10001:10001
+# MICROOS_NODE lets the `microos` command in the container find the node.
+ENV MICROOS_DATA_DIR=/data/node MICROOS_NODE=/data/node
+VOLUME /data
+EXPOSE 7946/tcp 7946/udp 7980/tcp
+
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
+    "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7980/health/ready')"]
+
+# Without a shell in between, SIGTERM reaches the node.
+ENTRYPOINT ["microos-node"]
+CMD ["--http", "0.0.0.0:7980"]

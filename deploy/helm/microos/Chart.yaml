@@ -1,0 +1,7 @@
+apiVersion: v2
+name: microos
+description: Dedicated microos nodes, which applications join as clients.
+type: application
+version: 0.3.0
+appVersion: "0.3.0"
+kubeVersion: ">=1.25.0-0"
