@@ -1,4 +1,4 @@
-"""Checks that the evidence for the documentation's claims exists.
+"""Checks that the documentation's claims have evidence, and that their numbers match the code.
 
 A claim cites a test by its pytest node ID, as in `tests/kv/test_full.py::test_name`. A bare
 `::test_name` refers to the file that was cited last. A measurement is cited by its path in
@@ -12,11 +12,32 @@ from pathlib import Path
 
 import pytest
 
+from microos import Settings
+from microos._base import limits
+from microos._base.duration import DerivedTimeouts
+from microos._cluster.admission.admission import REMOVE_AFTER
+from microos._cluster.consensus.driver import ANNOUNCE_DELAY
+from microos._cluster.consensus.feed import PROBE_AGE
+from microos._cluster.consensus.observer import PROBE_INTERVAL
+from microos._cluster.consensus.quorum_probe import PROBE_TIMEOUT
+from microos._cluster.consensus.streamer import BATCH_INTERVAL
+from microos._cluster.shutdown.handover import REPORT_INTERVAL
+from microos.event._replication import UNREACHABLE_AFTER
+from microos.event._subscriber import COMMIT_INTERVAL
+from microos.kv._durable import TICK_INTERVAL_MAX
+from microos.monitor._snapshot import DATA_LOSS_WINDOW
+from microos.ring.relay import FORWARD_AFTER
+from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
+from microos.rpc import peer_clock
+from microos.task._cron import CLOCK_CORRECTION
+
 ROOT = Path(__file__).parents[1]
+GUARANTEES = ROOT / "docs" / "guarantees.md"
 CITATION = re.compile(
     r"\b(?P<path>(?:examples/\w+/)?tests/[\w/]+\.py|benchmarks/results/[\w/.-]*\w)"
     r"|::(?P<test>test_\w+)"
 )
+WORDS: dict[float, str] = {1: "one", 3: "three", 5: "five", 8: "eight", 10: "ten"}
 
 
 def broken_citations(text: str) -> list[str]:
@@ -51,3 +72,67 @@ def test_broken_citations_are_found() -> None:
         "tests/test_claims.py::test_broken",
         "benchmarks/results/missing.txt",
     ]
+
+
+def test_every_section_of_the_guarantees_cites_evidence() -> None:
+    _, *sections = GUARANTEES.read_text(encoding="utf-8").split("\n## ")
+
+    assert len(sections) > 10
+    assert [each.partition("\n")[0] for each in sections if "::test_" not in each] == []
+
+
+def test_the_numbers_in_the_guarantees_match_the_code() -> None:
+    """Covers the limits and defaults that other tests scale down or don't reach."""
+    lan, wan, mib = Settings.lan(), Settings.wan(), limits.MIB
+    lan_failover, wan_failover = (
+        PROBE_AGE + PROBE_INTERVAL + DerivedTimeouts(each.raft.election_timeout_max).failover
+        for each in (lan, wan)
+    )
+    phrases = [
+        f"unresponsive for {WORDS[REMOVE_AFTER / 60]} minutes",
+        f"more than {limits.REPLAY_BYTES // 2 // mib} MiB were lost in transit "
+        f"({limits.UNTRUSTED_REPLAY_BYTES // 2 // mib} MiB",
+        f"plus {peer_clock.TOLERANCE * 1000:g} ms plus {peer_clock.TOLERANCE_SHARE:.0%} of the "
+        f"timeout; a congested link can add up to {peer_clock.ROUND_TRIP_MAX} s",
+        f"are limited to {limits.RPC_BODY_MAX // mib} MiB",
+        f"While {limits.RPC_BACKLOG // mib} MiB of responses",
+        f"up to {limits.RPC_DEPTHS - 1} levels of nesting",
+        f"| {limits.RPC_CALLS_MAX:,} per connection",
+        f"| {limits.STREAMS_MAX:,} per connection",
+        f"| {limits.KV_OPERATIONS_MAX:,}, or "
+        f"{limits.KV_OPERATIONS_MAX * limits.KV_OPERATION_BYTES // mib} MiB",
+        f"| {limits.LOG_REQUESTS_MAX:,}, or `raft.uncommitted_bytes_max`",
+        f"up to {WORDS[limits.THREAD_PATHS_MAX]} of its threads",
+        f"{limits.DATA_CONNECTIONS_MAX} per process",
+        f"already has {limits.LOCK_WAITERS_MAX:,} waiters",
+        f"reassembling {limits.RPC_REASSEMBLY_TOTAL // mib} MiB",
+        f"committed every {COMMIT_INTERVAL} s",
+        f"`sync.ttl` ({lan.sync.ttl:g} s)",
+        f"caches the newest {limits.EVENTS_IN_MEMORY // mib} MiB",
+        f"by more than {WORDS[CLOCK_CORRECTION / 3600]} hours",
+        f"exceeds {limits.KV_VALUE_MAX // mib} MiB",
+        f"seconds ({lan.kv.near_cache_staleness:g} by default)",
+        f"tracks {limits.KV_NEAR_CACHE_WATCHERS_MAX:,} watches",
+        f"the data loss for {DATA_LOSS_WINDOW / 3600:g} hours",
+        f"`kv.tombstone_window` ({WORDS[lan.kv.tombstone_window / 3600]} hour)",
+        f"more than {1 / TOMBSTONE_SHARE:.0%} of `kv.memory`",
+        f"extend a TTL by up to {WORDS[TICK_INTERVAL_MAX]} seconds",
+        f"the last {limits.HISTORY_VERSIONS} versions",
+        f"exceed {limits.HISTORY_BYTES_MAX // mib} MiB in total",
+        f"the last {limits.AUDIT_RECORDS_MAX:,} changes",
+        f"differ by less than {DerivedTimeouts.clock_drift_max:.0%}",
+        f"up to {ANNOUNCE_DELAY * 1000:g} ms of lag on a voter or a learner, "
+        f"and about {BATCH_INTERVAL} s",
+        f"`shutdown.grace_period` ({lan.shutdown.grace_period:g} s)",
+        f"`node.draining` every {WORDS[REPORT_INTERVAL]} seconds",
+        f"`shutdown.stall_timeout` ({lan.shutdown.stall_timeout:g} s)",
+        f"exceed the limit by {1 / FILL_SHARE:.0%}",
+        f"makes no progress for {UNREACHABLE_AFTER:g} s",
+        f"no read barrier succeeds within {PROBE_TIMEOUT} s",
+        f"({wan.gossip.probe_timeout_max:g} s in the `wan` preset)",
+        f"After {FORWARD_AFTER} s, another owner relays",
+        f"within {lan_failover:g} s ({wan_failover:g} s with the `wan` preset)",
+    ]
+    text = " ".join(GUARANTEES.read_text(encoding="utf-8").split())
+
+    assert [phrase for phrase in phrases if phrase not in text] == []

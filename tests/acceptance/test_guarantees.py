@@ -18,7 +18,6 @@ from microos.event._log import EventLog
 from microos.event._machine import ClosedChunk
 from microos.event._record import PARTITIONS, key_hash
 from tests.acceptance.packages import SETTINGS as WITH_SECRET
-from tests.acceptance.test_broken_link import STALE_AFTER, followed
 from tests.acceptance.test_client import start_client
 from tests.acceptance.test_kv import number_of_fact, owners, ready
 from tests.acceptance.test_limits import Load, api_on, known, reachable
@@ -248,22 +247,6 @@ def test_an_uncertain_write_names_its_keys_or_a_version_that_is_safe_to_retry() 
         assert await things.get("c") == 2
 
     run_cluster(scenario, 3)
-
-
-def test_a_client_that_is_ready_before_the_ring_gets_it_despite_a_broken_link() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        client, leader = await start_client(cluster, 3), cluster.leader()
-        while (member := followed(cluster, 3)) == leader:
-            cluster.crash(3)
-            client = await start_client(cluster, 3)
-        assert not client.kv._ring().revision
-
-        cluster.partition([member], [leader])
-
-        assert await client.kv.bucket("hits", int).incr("k", timeout=STALE_AFTER + 1.0) == 1
-
-    run_cluster(scenario, 4, first=3, settings=Settings.lan())
 
 
 def test_a_follower_reports_stale_config_after_one_election_timeout() -> None:
