@@ -84,7 +84,7 @@ def install(app: Starlette, *services: Service, **options: Any) -> None:
         _map_errors(app)
         if all(each.cls is not AsgiTracingMiddleware for each in app.user_middleware):  # type: ignore[comparison-overlap]
             app.user_middleware.insert(0, Middleware(AsgiTracingMiddleware))
-        app.user_middleware.insert(0, Middleware(_CurrentNodeMiddleware, app))
+        app.user_middleware.insert(0, Middleware(_CurrentNodeMiddleware, owner=app))
         return build()
 
     app.router.lifespan_context = lifespan
