@@ -76,6 +76,7 @@ def _setup(minutes: float, rate: float) -> records.Setup:
         for name, value in cluster.SHORTENED.items()
     ]
     shortened += [
+        "--log-file none (by default, each data directory holds up to 8 MB of rotated logs)",
         f"event retention = {load.EVENT_RETENTION} s (default one day)",
         f"the shop's review mail is sent after {load.REVIEW_DELAY} s (default three days)",
         f"the shop's reservations are settled after {load.RESERVATION_AGE} s (default nightly)",

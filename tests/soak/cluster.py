@@ -109,7 +109,7 @@ class Shop:
         }
         for name, value in SHORTENED.items():
             shared[f"MICROOS_{name.upper().replace('.', '__')}"] = str(value)
-        run = ["microos", "run", *(f"shop.{name}:service" for name in SERVICES)]
+        run = ["microos", "run", "--log-file=none", *(f"shop.{name}:service" for name in SERVICES)]
         self.members = []
         for name, own_port in ports.items():
             own = {
