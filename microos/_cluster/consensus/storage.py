@@ -82,6 +82,8 @@ class RaftStorage:
         self._restoring: dict[SnapshotMark, tuple[bytes, ...]] = {}
         """Snapshots received from the leader that haven't been written to disk yet."""
         self._snapshotting = False
+        self._unreleased_bytes = 0
+        """Bytes of log that have been compacted since free memory was last returned to the OS."""
         self._nursery: trio.Nursery
         self._schedule_turn: Callable[[], None]
         self.unwritten: list[PersistBatch] = []
@@ -238,7 +240,9 @@ class RaftStorage:
             await self._save_files()
         await write_snapshot(self._runtime.disk, mark, state)
         await self._wal.compact(mark)
-        if size > RELEASE_MEMORY_ABOVE:
+        self._unreleased_bytes += size
+        if self._unreleased_bytes > RELEASE_MEMORY_ABOVE:
+            self._unreleased_bytes = 0
             release_free_memory()
         await drop_older(self._runtime.disk, mark)
         self.bytes_since_mark = max(0, self.bytes_since_mark - size)
