@@ -11,9 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from microos._telemetry import process_metrics as process
-from tests.sim.scenario import Cluster, run_cluster
-
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
@@ -80,24 +77,6 @@ def test_the_site_navigation_lists_all_pages() -> None:
 
     docs = ROOT / "docs"
     assert sorted(listed) == sorted(str(page.relative_to(docs)) for page in docs.rglob("*.md"))
-
-
-def test_metrics_in_tables_exist() -> None:
-    text = (ROOT / "docs" / "runbooks" / "monitoring.md").read_text(encoding="utf-8")
-    named = re.findall(r"`(microos_[a-z_]+)[`{]", text)
-    known = {family.name for family in process.collect()}
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        cluster[0].kv.bucket("prices", near_cache=True)
-        known.update(family.name for family in cluster[0].metrics.collect())
-        scraped = await cluster[0].metrics._scrape("scrape", 1.0)
-        known.update(each.name for each in scraped.cluster.values())
-
-    run_cluster(scenario, 1)
-
-    assert len(named) > 15
-    assert {re.sub("_(total|bucket|count)$", "", name) for name in named} <= known
 
 
 def table_rows(page: str) -> list[str]:

@@ -279,9 +279,10 @@ class RingOperation(msgspec.Struct, eq=False):
     def _no_quorum(self) -> MicroosError:
         ring, context = self.context.ring, self.context
         if not ring.replica_sets[self.slot]:
+            # A coordinator sends this error to the caller, whose own ring may have formed.
             return NoQuorumError(
-                "the key has no replicas because the ring hasn't formed yet; wait until the node "
-                "is ready",
+                "the key has no replicas because the ring hasn't formed yet on node "
+                f"{context.name_of(context.me.node_id)}; wait until that node is ready",
                 reason="replicas",
             )
         owners = ring.all_owners[self.slot]
