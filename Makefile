@@ -16,11 +16,12 @@
 #   make scale                        thousands of simulated nodes: measures and charts traffic and latency
 #   make docs                         writes the generated reference pages and microos/blocking.pyi from the code
 #   make site                         builds the documentation site in build/site
+#   make dist [ONLY="wheel 3.14"]     builds the wheel and the sdist, and tests them in clean environments
 #   make upgrade-pins                 rewrites constraints.txt with the newest versions
 
 # macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
 
-.PHONY: demo test test-all coverage lint fix upgrade-pins sim chaos soak fuzz bench chart scale docs site
+.PHONY: demo test test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
 .DEFAULT_GOAL := test
 .DELETE_ON_ERROR:
 
@@ -108,11 +109,14 @@ fix: .venv/group-format node_modules/ready
 	$(NODE) node_modules/.bin/prettier --write --log-level warn $(WEB)
 	$(NODE) node_modules/.bin/eslint --fix $(WEB)
 
+dist: .venv/group-dist
+	$(BIN)/python -m tests.distributions $(ONLY)
+
 # One resolution covers all supported versions of Python. The header would record index URLs.
 upgrade-pins: .venv/group-pins
 	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --system-certs \
 		--no-header --no-annotate --output-file constraints.txt pyproject.toml --all-extras \
-		$(addprefix --group ,demo test test-all coverage format types install pins site bench)
+		$(addprefix --group ,demo test test-all coverage format types install pins dist site bench)
 
 sim: $(READY)
 	$(BIN)/python -m tests.sim $(if $(LAYER),--layer $(LAYER)) \

@@ -16,6 +16,7 @@ from packaging.utils import canonicalize_name
 
 import microos
 from microos._base.extras import REQUIREMENTS
+from tests.servers.programs import program
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
@@ -102,3 +103,15 @@ def test_every_dependency_is_pinned_to_a_version_and_not_to_a_url() -> None:
         ]
         assert versions, f"{requirement} is not pinned; run `make upgrade-pins`"
         assert all(version in requirement.specifier for version in versions), requirement
+
+
+@pytest.mark.srv
+def test_the_github_workflows_pass_actionlint() -> None:
+    workflows = sorted(ROOT.glob(".github/workflows/*.yml"))
+
+    result = subprocess.run(
+        [program("actionlint"), *workflows], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+
+    assert workflows
+    assert result.returncode == 0, result.stdout + result.stderr

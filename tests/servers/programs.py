@@ -23,7 +23,7 @@ def extend_path() -> None:
     programs = [
         *(chromium, SERVERS / "usr/bin", SERVERS / "usr/sbin"),
         *(SERVERS / "node_modules/.bin", node),
-        *(SERVERS / "kubernetes-helm/bin", SERVERS / "docker-compose/bin"),
+        *(SERVERS / name / "bin" for name in ("kubernetes-helm", "docker-compose", "actionlint")),
         *(*SERVERS.glob(postgresql), *Path("/").glob(postgresql)),
     ]
     _prepend("PATH", programs)
