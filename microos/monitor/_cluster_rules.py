@@ -424,7 +424,7 @@ def _check_other_clusters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "",
             f"{node} uses the same cluster label and secret but belongs to a different cluster",
             "choose one cluster to keep; stop the other cluster's nodes, empty their data "
-            f"directories, and start them with `microos-node --join {snapshot.own.address}`",
+            f"directories, and start them with {snapshot.join_command}",
         )
 
 

@@ -10,6 +10,7 @@ snapshot by that much and no more. Whatever couldn't be read is recorded, never 
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, Literal, Protocol
@@ -148,6 +149,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Empty without a leader, because the leases in the local replica may have expired long ago."""
     lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
     thresholds: MonitorSettings = MonitorSettings()
+    has_secret: bool = False
+    """Whether a new node needs the cluster secret."""
 
     @property
     def join_command(self) -> str:
@@ -157,7 +160,11 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
                 "`microos-node --join-token TOKEN --data-dir DIR`, with a new token from "
                 "`microos cluster token`"
             )
-        return f"`microos-node --join {self.own.address} --data-dir DIR`"
+        label = shlex.quote(self.own.cluster)
+        command = f"`microos-node --join {self.own.address} --cluster {label} --data-dir DIR`"
+        if self.has_secret:
+            return f"{command}, with the cluster secret in MICROOS_SECRET"
+        return command
 
     def inspection(self, node: NodeSnapshot) -> str:
         """Return how to inspect a node. With join tokens, it rejects commands over TCP."""
@@ -276,6 +283,7 @@ async def take_snapshot(
         thresholds=kernel.settings.monitor,
         services=node.monitor.services(),
         has_tokens=bool(node.auth.cluster.machines()),
+        has_secret=kernel.settings.secret is not None,
         crashes=crashes,
         changing=frozenset(m.name for m in kernel.members.all() if _is_changing(m, clock)),
         loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,

@@ -210,7 +210,15 @@ def test_the_placement_of_voters_is_checked() -> None:
         own(voters=("a",), voters_may_fail=0), lambda seen: replace(seen, has_tokens=True)
     )
 
+    with_secret = only_finding(
+        own(voters=("a",), voters_may_fail=0, cluster="shop"),
+        lambda seen: replace(seen, has_secret=True),
+    )
+
     assert alone.problem.endswith("only a can vote")
+    assert "secret" not in alone.advice
+    assert " --cluster shop " in with_secret.advice
+    assert "MICROOS_SECRET" in with_secret.advice
     assert "microos-node --join " in alone.advice
     assert "microos cluster token" in with_tokens.advice
     assert "no data directory: b;" in in_memory.problem

@@ -5,7 +5,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# At least three, because the first three pods are the seeds.
+# At least three, because the first three pods are the seeds. A deleted pod keeps its vote, so follow
+# docs/runbooks/scaling.md to lower this.
 replicas: 3
 
 # The cluster label, which your applications must use too.

@@ -85,6 +85,11 @@ spec:
             httpGet: {path: /health/ready, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
+          # Scaling in. The kubelet restarts a node that leaves, unless its pod is already terminating.
+          lifecycle:
+            preStop:
+              exec:
+                command: [sh, -c, "test ! -e /data/leave || microos leave --yes"]
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
