@@ -256,7 +256,7 @@ def test_a_follower_reports_stale_config_after_one_election_timeout() -> None:
         config = cluster[follower].config
         assert not config.read("limit").is_stale
 
-        cluster.partition([follower], {0, 1, 2} - {follower})
+        cluster.partition([follower], sorted({0, 1, 2} - {follower}))
 
         await cluster.sleep(cluster.bounds.E + cluster.bounds.tick)
         assert config.read("limit").is_stale
