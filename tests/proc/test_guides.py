@@ -234,6 +234,17 @@ def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> 
     assert "Traceback" not in folder.log
 
 
+@pytest.mark.parametrize("page", ["fastapi.md", "../../README.md"])
+def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
+    page: str, folder: Folder, tmp_path: Path
+) -> None:
+    folder.write(blocks("fastapi.md", "python") | blocks(page, "python"))
+    folder.environment["MICROOS_DATA_DIR"] = str(tmp_path / "data")
+
+    assert "1 passed" in folder.run("PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 pytest --basetemp tmp")
+    assert not (tmp_path / "data").exists()
+
+
 def has_shipped(folder: Folder, count: int) -> bool:
     return folder.log.count("shipping") >= count
 
