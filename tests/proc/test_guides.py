@@ -217,12 +217,12 @@ def test_a_web_server_joins_calls_is_called_and_leaves(
 
 def test_the_readme_example_keeps_its_stock_across_a_restart(folder: Folder) -> None:
     folder.write(blocks("../../README.md", "python"))
-    [serve] = commands("../../README.md", "uvicorn")
+    [serve] = commands("../../README.md", "MICROOS_DATA_DIR=data uvicorn")
     orders = commands("../../README.md", "curl")
     responses = []
 
     for shipped, order in enumerate(orders, start=1):
-        server = folder.serve(serve.partition("#")[0])
+        server = folder.serve("env " + serve.partition("#")[0])
         eventually(lambda: folder.run("curl -f localhost:8000/docs"), "the server responds")
         responses.append(folder.run(order))
         eventually(partial(has_shipped, folder, shipped), "the background task has run")
