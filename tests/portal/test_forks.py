@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from tests.portal.test_applications import run
@@ -48,13 +50,22 @@ async def main(front_end):
 
 THREADS = SCRIPT.replace("async ", "").replace("await ", "").replace("anext", "next")
 
+TASK_CAN_EXIT = pytest.mark.skipif(
+    sys.version_info >= (3, 14),
+    reason="even without microos, asyncio loses the SystemExit of a child that a task has forked",
+)
+
 
 @pytest.mark.parametrize(
     "script",
     [
         pytest.param(THREADS + "main(microos.blocking)", id="threads"),
-        pytest.param(SCRIPT + "asyncio.run(main(microos.aio))", id="asyncio"),
-        pytest.param(SCRIPT + "import uvloop; uvloop.run(main(microos.aio))", id="uvloop"),
+        pytest.param(SCRIPT + "asyncio.run(main(microos.aio))", id="asyncio", marks=TASK_CAN_EXIT),
+        pytest.param(
+            SCRIPT + "import uvloop; uvloop.run(main(microos.aio))",
+            id="uvloop",
+            marks=TASK_CAN_EXIT,
+        ),
         pytest.param(SCRIPT + "trio.run(main, microos)", id="trio"),
     ],
 )
