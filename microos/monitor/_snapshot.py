@@ -151,6 +151,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     thresholds: MonitorSettings = MonitorSettings()
     has_secret: bool = False
     """Whether a new node needs the cluster secret."""
+    cluster_label: str = "local"
+    """The `cluster` setting, which a new node needs. `own.cluster` is the cluster's ID instead."""
 
     @property
     def join_command(self) -> str:
@@ -160,7 +162,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
                 "`microos-node --join-token TOKEN --data-dir DIR`, with a new token from "
                 "`microos cluster token`"
             )
-        label = shlex.quote(self.own.cluster)
+        label = shlex.quote(self.cluster_label)
         command = f"`microos-node --join {self.own.address} --cluster {label} --data-dir DIR`"
         if self.has_secret:
             return f"{command}, with the cluster secret in MICROOS_SECRET"
@@ -284,6 +286,7 @@ async def take_snapshot(
         services=node.monitor.services(),
         has_tokens=bool(node.auth.cluster.machines()),
         has_secret=kernel.settings.secret is not None,
+        cluster_label=kernel.settings.cluster,
         crashes=crashes,
         changing=frozenset(m.name for m in kernel.members.all() if _is_changing(m, clock)),
         loss=loss if loss is not None and started_at - loss.time < DATA_LOSS_WINDOW else None,

@@ -211,8 +211,8 @@ def test_the_placement_of_voters_is_checked() -> None:
     )
 
     with_secret = only_finding(
-        own(voters=("a",), voters_may_fail=0, cluster="shop"),
-        lambda seen: replace(seen, has_secret=True),
+        own(voters=("a",), voters_may_fail=0),
+        lambda seen: replace(seen, has_secret=True, cluster_label="shop"),
     )
 
     assert alone.problem.endswith("only a can vote")

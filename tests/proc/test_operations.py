@@ -142,6 +142,7 @@ def test_a_cluster_recovers_from_losing_its_majority(nodes: Processes) -> None:
     assert "is in use by process" in running.stderr
     assert "Nothing was changed" in shown
     assert "this node will bootstrap epoch 2" in shown
+    assert f" --cluster {CLUSTER} " in shell("microos doctor || test $? = 1", a)
     b.start()
     eventually(lambda: a.set("orders", 2) == 2, "the config can be changed again")
     eventually(lambda: b.read("orders")["value"] == 2, "a new node has joined")
