@@ -58,7 +58,8 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         return token.decode("latin-1")
     if not node.http_token or not compare_digest(token, node.http_token.encode()):
         raise UnauthorizedError(
-            "the API requires the node's token; open the URL printed by `microos console`",
+            "the API requires the node's token or an access token; open the URL printed by "
+            "`microos console`, or send an access token as `Authorization: Bearer TOKEN`",
             reason="unauthenticated",
         )
     return ""
