@@ -6,7 +6,8 @@
 
 Like lock ownership, group membership is tied to a session. If the session is lost, the partitions
 may already have been reassigned to another consumer, so the node cancels the running handlers and
-rejoins the group.
+rejoins the group. A new leader restarts the TTL of every session, so after an outage the lost
+session may still own its partitions. The consumer releases them once its handlers have exited.
 
 A partition is released only after all handlers for its events have exited, including those running
 in threads. During shutdown, running handlers have until the end of the grace period to finish
@@ -318,6 +319,10 @@ class GroupConsumer:
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
         self.session: NodeSession | None = None
         """The session under which this consumer has joined its group."""
+        self._activities: set[Activity] = set()
+        """The attempts of the current membership whose handlers may still be running."""
+        self._previous: tuple[NodeSession, set[Activity]] | None = None
+        """The last session that was lost during a membership, and the attempts it cancelled."""
         self._can_read = True
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
@@ -397,7 +402,7 @@ class GroupConsumer:
         require_read(self._kernel.access, declared.patterns)
         if not self._can_read:
             raise UnavailableError("this node cannot read new events")
-        self._has_stalled, self._queued = False, set()
+        self._has_stalled, self._queued, self._activities = False, set(), set()
         core = self.core = ConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
@@ -414,14 +419,34 @@ class GroupConsumer:
                     workers = worker_pool(nursery)
                     nursery.start_soon(self._read, core, session, workers)
                     nursery.start_soon(self._commit_offsets, core, session)
+                    if self._previous is not None:
+                        nursery.start_soon(self._leave_lost_session, *self._previous)
                     await self._work(core, session, workers)
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
                 self.core = self.session = None
+                if session.lost:
+                    self._previous = session, self._activities
                 for each in self._groups.consumers:
                     each.notify()
                 unregister()
+
+    async def _leave_lost_session(self, lost: NodeSession, activities: set[Activity]) -> None:
+        """Release the partitions of a lost session that the leader hasn't expired yet."""
+        for activity in activities:
+            await activity.wait_ended()
+        group = self._kernel.log.group
+        info = None if group is None else group.machines.sessions().get(lost.id)
+        # If the cluster has been replaced, the ID may now belong to an unrelated session.
+        is_own = info is not None and info.node_id == self._kernel.node_id
+        state = self._groups.machine.groups.get(self.declared.group)
+        is_member = state is not None and state.consumer((lost.id, self._number)) is not None
+        if is_own and is_member and self.session is not None and self.session.id != lost.id:
+            leave = LeaveGroup(self.declared.group, self._number)
+            with suppress(MicroosError):  # The session's expiry releases the partitions anyway.
+                await self._kernel.log.execute(GroupMachine, leave, timeout=TIMEOUT, session=lost)
+        self._previous = None
 
     def _may_isolate(self) -> bool:
         return not any(each.core and each.core.is_isolating for each in self._groups.consumers)
@@ -679,6 +704,7 @@ class GroupConsumer:
     ) -> MicroosError | None:
         """Run `_handle` and, if it fails, wait until the handler has fully exited."""
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
+        self._activities.add(activity)
         try:
             with activity:
                 error = await self._handle(delivery, session)
@@ -692,6 +718,7 @@ class GroupConsumer:
                     until = self._clock.now() + self._kernel.settings.shutdown.grace_period
                     with self._leases.stopping.cancels():
                         await self._clock.sleep_until(until)
+            self._activities.discard(activity)  # If cancelled, the handler may outlive this call.
             return error
         finally:
             self._leases.drop(activity)

@@ -965,8 +965,7 @@ class Raft:
         is_new = not self._writes.stall_reported
         if is_new:
             self._writes.stall_reported = True
-            since = self._writes.oldest
-            self._emit(diagnostics.DiskStalled(since, self._now - since))
+            self._emit(diagnostics.DiskStalled(round(self._now - self._writes.oldest, 3)))
         leadership = self.leadership
         if leadership is None or not self._other_voters():
             return

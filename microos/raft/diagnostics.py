@@ -130,7 +130,6 @@ class DiskStalled(msgspec.Struct, frozen=True):
 
     _logged_as = ("warning", "stalled")
 
-    since: float
     age: float
 
 

@@ -13,6 +13,7 @@ import microos
 from microos import Event, Service, Settings
 from microos._base import limits
 from microos._base.backoff import Backoff
+from microos._portal.activity import Activity, current_activity
 from microos.errors import UnavailableError
 from microos.event import _consumer as consumer
 from microos.event._events import Events
@@ -310,3 +311,70 @@ def test_handlers_resume_immediately_after_all_nodes_were_killed() -> None:
         await cluster.wait_until(lambda: 2 in handled, within=cluster.settings.sync.ttl / 3)
 
     run_cluster(scenario, 3, services=lambda number: [mailer])
+
+
+async def outlast_the_lease(cluster: Cluster) -> None:
+    """Keep the only voter down until the client's session is lost, and then restart it."""
+    cluster.crash(0, power=False)
+    await cluster.sleep(cluster.settings.sync.ttl)
+    cluster.restart(0)
+    await cluster.ready()
+
+
+@pytest.mark.sim
+def test_consumers_and_workers_that_outlive_an_outage_resume_before_their_old_lease_ends() -> None:
+    mailer = Service("mailer")
+    handled: set[str] = set()
+
+    @mailer.on("order.placed", group="mail", durable=True)
+    async def mail(value: str) -> None:
+        handled.add(value)
+
+    @mailer.task
+    async def ship(value: str) -> None:
+        handled.add(value)
+
+    async def deliver(cluster: Cluster) -> None:
+        handled.clear()
+        await cluster[0].event.topic("order.placed", str).publish("event")
+        await cluster[0].tasks.enqueue(ship, "task")
+        await cluster.wait_until(lambda: handled == {"event", "task"}, 3.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(1, client=True)
+        await cluster.ready()
+        await deliver(cluster)
+        await cluster.sleep(1.0)  # Let the offsets commit, so that nothing is redelivered.
+        await outlast_the_lease(cluster)
+        await deliver(cluster)
+
+    run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
+
+
+@pytest.mark.sim
+def test_partitions_of_a_lost_session_are_not_released_while_its_handler_is_running() -> None:
+    mailer = Service("mailer")
+    activities: list[Activity] = []
+
+    @mailer.on("order.placed", group="mail", durable=True, timeout=300.0)
+    async def mail(order: int) -> None:
+        activity = current_activity.get()
+        assert activity is not None
+        activities.append(activity)
+        activity.submit("thread")  # Like a thread, this job survives the handler's cancellation.
+        await trio.sleep_forever()
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(1, client=True)
+        await cluster.ready()
+        await cluster[0].event.topic("order.placed", int).publish(1)
+        await cluster.wait_until(lambda: len(activities) == 1, 3.0)
+        await outlast_the_lease(cluster)
+        await cluster.sleep(5.0)
+        assert len(activities) == 1
+        activities[0].end("thread")
+        await cluster.wait_until(lambda: len(activities) == 2, 1.0)
+
+    run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [mailer] * number)
