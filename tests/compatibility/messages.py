@@ -56,6 +56,7 @@ def _is_encodable(struct: Any) -> bool:
 
 
 def _subclasses(base: type) -> Iterator[Any]:
+    subclass: type
     for subclass in base.__subclasses__():
         if subclass.__module__.startswith("microos."):
             yield subclass

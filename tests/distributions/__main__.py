@@ -95,6 +95,7 @@ def check(kind: str, resolution: str, version: str, directory: Path) -> None:
     run(*UV, "venv", "--quiet", "--python", find_python(version), directory / "venv")
     options = ("--quiet", "--python", python, "--resolution", RESOLUTIONS[resolution])
     binary = ["--only-binary", ":all:", *(["--no-binary", "microos"] if kind == "sdist" else [])]
+    extras: dict[str, list[str]]
     for extras in ({}, PROJECT["optional-dependencies"]):
         # uv treats only the requirements on its command line as direct, so they are repeated there.
         requirements = [*PROJECT["dependencies"], *chain.from_iterable(extras.values())]

@@ -28,6 +28,7 @@ from unittest.mock import patch
 import microos
 import microos.aio
 import microos.blocking
+import microos.metrics
 from microos.auth import generate_secret
 from microos.blocking import Node
 from microos.testing import eventually, free_port, processes
