@@ -30,7 +30,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 import trio
@@ -280,6 +280,30 @@ class ConsumerGroups:
         self.kernel.shutdown.leases.stopping.callbacks.append(consumer.stop)
 
 
+class LostMembership(NamedTuple):
+    """A consumer's membership under a session that has been lost."""
+
+    session: NodeSession
+    leave: LeaveGroup
+    cancelled: list[Activity]
+    """The attempts whose handlers may still be running."""
+
+    async def release(self, kernel: Kernel, groups: GroupMachine) -> None:
+        """Release the partitions once the handlers have exited, unless the session has expired."""
+        for activity in self.cancelled:
+            await activity.wait_ended()
+        raft = kernel.log.group
+        info = None if raft is None else raft.machines.sessions().get(self.session.id)
+        # If the cluster has been replaced, the ID may now belong to an unrelated session.
+        is_own = info is not None and info.node_id == kernel.node_id
+        state = groups.groups.get(self.leave.group)
+        if is_own and state and state.consumer((self.session.id, self.leave.consumer)) is not None:
+            with suppress(MicroosError):  # The session's expiry releases the partitions anyway.
+                await kernel.log.execute(
+                    GroupMachine, self.leave, timeout=TIMEOUT, session=self.session
+                )
+
+
 class GroupConsumer:
     """Drives a `ConsumerCore` for one durable handler on this node."""
 
@@ -319,10 +343,9 @@ class GroupConsumer:
         """The consumer core, or None if this consumer is neither in its group nor joining it."""
         self.session: NodeSession | None = None
         """The session under which this consumer has joined its group."""
-        self._activities: set[Activity] = set()
+        self._activities: dict[Activity, None] = {}
         """The attempts of the current membership whose handlers may still be running."""
-        self._previous: tuple[NodeSession, set[Activity]] | None = None
-        """The last session that was lost during a membership, and the attempts it cancelled."""
+        self._lost: LostMembership | None = None
         self._can_read = True
         self._has_stalled = False
         """Whether this consumer must leave its group because the node couldn't read new events.
@@ -402,7 +425,7 @@ class GroupConsumer:
         require_read(self._kernel.access, declared.patterns)
         if not self._can_read:
             raise UnavailableError("this node cannot read new events")
-        self._has_stalled, self._queued, self._activities = False, set(), set()
+        self._has_stalled, self._queued, self._activities = False, set(), {}
         core = self.core = ConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
@@ -419,34 +442,19 @@ class GroupConsumer:
                     workers = worker_pool(nursery)
                     nursery.start_soon(self._read, core, session, workers)
                     nursery.start_soon(self._commit_offsets, core, session)
-                    if self._previous is not None:
-                        nursery.start_soon(self._leave_lost_session, *self._previous)
+                    if self._lost is not None and self._lost.session.id != session.id:
+                        nursery.start_soon(self._lost.release, self._kernel, self._groups.machine)
                     await self._work(core, session, workers)
                     nursery.cancel_scope.cancel()
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
                 self.core = self.session = None
                 if session.lost:
-                    self._previous = session, self._activities
+                    leave = LeaveGroup(declared.group, self._number)
+                    self._lost = LostMembership(session, leave, list(self._activities))
                 for each in self._groups.consumers:
                     each.notify()
                 unregister()
-
-    async def _leave_lost_session(self, lost: NodeSession, activities: set[Activity]) -> None:
-        """Release the partitions of a lost session that the leader hasn't expired yet."""
-        for activity in activities:
-            await activity.wait_ended()
-        group = self._kernel.log.group
-        info = None if group is None else group.machines.sessions().get(lost.id)
-        # If the cluster has been replaced, the ID may now belong to an unrelated session.
-        is_own = info is not None and info.node_id == self._kernel.node_id
-        state = self._groups.machine.groups.get(self.declared.group)
-        is_member = state is not None and state.consumer((lost.id, self._number)) is not None
-        if is_own and is_member and self.session is not None and self.session.id != lost.id:
-            leave = LeaveGroup(self.declared.group, self._number)
-            with suppress(MicroosError):  # The session's expiry releases the partitions anyway.
-                await self._kernel.log.execute(GroupMachine, leave, timeout=TIMEOUT, session=lost)
-        self._previous = None
 
     def _may_isolate(self) -> bool:
         return not any(each.core and each.core.is_isolating for each in self._groups.consumers)
@@ -704,7 +712,7 @@ class GroupConsumer:
     ) -> MicroosError | None:
         """Run `_handle` and, if it fails, wait until the handler has fully exited."""
         self._leases.hold(activity, f"partitions of group {self.declared.group!r}", session)
-        self._activities.add(activity)
+        self._activities[activity] = None
         try:
             with activity:
                 error = await self._handle(delivery, session)
@@ -718,7 +726,7 @@ class GroupConsumer:
                     until = self._clock.now() + self._kernel.settings.shutdown.grace_period
                     with self._leases.stopping.cancels():
                         await self._clock.sleep_until(until)
-            self._activities.discard(activity)  # If cancelled, the handler may outlive this call.
+            self._activities.pop(activity, None)  # If cancelled, the handler may outlive this call.
             return error
         finally:
             self._leases.drop(activity)

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from microos import aio, blocking
 from microos._base.task_pool import IDLE_MAX
 from microos._portal import threads
 from microos._portal.threads import ThreadsStuck
+from microos.testing import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -102,8 +104,10 @@ def test_cancelled_requests_keep_no_more_workers_than_the_limit() -> None:
             for call in calls:
                 call.cancel()
             await asyncio.gather(*calls, return_exceptions=True)
-            await asyncio.sleep(0.2)
-            assert 0 < node._front_end.run_now(count_workers) <= IDLE_MAX  # type: ignore[attr-defined]
+            count = partial(node._front_end.run_now, count_workers)  # type: ignore[attr-defined]
+            await asyncio.to_thread(
+                eventually, lambda: 0 < count() <= IDLE_MAX, "the surplus workers have exited"
+            )
 
     asyncio.run(main())
 

@@ -141,7 +141,7 @@ class KafkaConsumer(GroupConsumer):
     async def _consume(self, session: NodeSession) -> None:
         require_read(self._kernel.access, self.declared.patterns)
         declared, self._queued, self._errors = self.declared, set(), {}
-        self._activities = set()
+        self._activities = {}
         group = self._groups.machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
