@@ -8,8 +8,8 @@ after another, a worker is killed, and a follower is killed. If the steady membe
 is first suspended until it loses that role. `verdict.py` says what must hold at the end.
 
 The samples, the result and the logs are left in `build/soak`. A run of at least an hour also saves
-its result in `benchmarks/results`. Much shorter runs usually fail, because buffers are still
-filling. The measurements come from /proc, so this needs Linux.
+its result in `benchmarks/results` and its chart in `docs/images`. Much shorter runs usually fail,
+because buffers are still filling. The measurements come from /proc, so this needs Linux.
 """
 
 from __future__ import annotations
@@ -55,10 +55,11 @@ def main() -> int:
     run = Run(records.read(samples))
     report = run.report()
     print(report, end="")
-    is_full = run.setup.minutes >= 60 and run.books is not None
-    for folder in [samples.parent, *[ROOT / "benchmarks/results"] * is_full]:
-        (folder / "soak.txt").write_text(report, encoding="utf-8")
-        (folder / "soak.svg").write_text(chart.render(run), encoding="utf-8")
+    samples.with_name("soak.txt").write_text(report, encoding="utf-8")
+    samples.with_name("soak.svg").write_text(chart.render(run), encoding="utf-8")
+    if run.setup.minutes >= 60 and run.books is not None:
+        shutil.copy(samples.with_name("soak.txt"), ROOT / "benchmarks/results")
+        shutil.copy(samples.with_name("soak.svg"), ROOT / "docs/images")
     return 1 if run.failures() else 0
 
 
