@@ -77,12 +77,12 @@ import sys, urllib.request
 from unittest.mock import patch
 from microos.testing import eventually
 
-def orders():
+def collected():
     lines = urllib.request.urlopen(sys.argv[1]).read().decode().splitlines()
     return [line for line in lines if line.startswith("orders_total") and line.split()[-1] != "1"]
 
 def scrape():
-    print(*eventually(orders, "the second node's count has been collected"), sep="\\n")
+    print(*eventually(collected, "the second node's count has been collected"), sep="\\n")
 
 with client_node():
     count()
