@@ -86,6 +86,8 @@ test-all: $(READY) .venv/group-test-all
 	tests/servers/fetch
 	$(PYTEST) -m "($(REST)) and not java"
 	$(PYTEST) -m "($(REST)) and java"
+	@test -e build/servers/usr/bin/telegraf || echo "Skipped, because Telegraf could not be built:" \
+		$$($(BIN)/python -m pytest --collect-only -q -m srv -k telegraf tests/metrics | grep ::)
 
 coverage: $(READY) .venv/group-coverage
 	$(PYTEST) $(SELECTED) --cov --cov-report=term --cov-report=html

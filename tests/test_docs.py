@@ -157,3 +157,26 @@ def test_common_search_terms_are_in_a_heading_of_their_page(term: str, page: str
     prose = re.sub(r"(?ms)^```.*?^```", "", text)
 
     assert re.search(rf"(?im)^#+ .*\b{re.escape(term)}", prose)
+
+
+NOT_AN_ARGUMENT = r"""echo "[^"]*"|(?<!\S)[A-Z_]+=("?\$\(|"[^"]*"|\S*)|\s#.*"""
+"""The arguments of `echo`, assignments to variables, and comments."""
+
+SECRET_ARGUMENT = re.compile(
+    r"\$\{?(\w*(SECRET|TOKEN|PASSWORD)|AUTH|API)\b|\$\((microos (keygen|token|console)|openssl)"
+    r"|://\w*:PASSWORD@|--join-token|--secret VALUE"
+)
+
+
+def test_no_guide_puts_a_secret_in_the_arguments_of_a_program() -> None:
+    """Every user of a machine can read them. `echo` is built into the shell, so it is safe."""
+    found = []
+    for page in [*PAGES, *(ROOT / "examples").rglob("*.md")]:
+        text = page.read_text(encoding="utf-8")
+        for block in re.findall(r"(?ms)^```(?:sh|bash|console)\n(.*?)^```", text):
+            for line in block.splitlines():
+                command = re.sub(NOT_AN_ARGUMENT, "", line)
+                if SECRET_ARGUMENT.search(command):
+                    found.append(f"{page.name}: {line}")
+
+    assert found == []

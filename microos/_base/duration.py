@@ -8,7 +8,7 @@ from msgspec import Struct
 UNITS = {"d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 """The length of each unit in seconds."""
 
-_PART = r"(\d+(?:\.\d+)?)(ms|us|d|h|m|s)"
+_PART = r"(?<!\d)(\d+(?:\.\d+)?)(ms|us|d|h|m|s)"
 
 
 def duration_seconds(text: str) -> float | None:

@@ -3,7 +3,6 @@
 The exception classes themselves are defined in `microos.errors`.
 """
 
-import re
 import sys
 from pathlib import PurePath
 from typing import TypeVar
@@ -77,7 +76,17 @@ def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> 
 
 def redact_pydantic_input(text: str) -> str:
     """Remove the inputs that pydantic quotes in the message of a `ValidationError`."""
-    return re.sub(r"input_value=.*, input_type=", "input_type=", text)
+    if "input_value=" not in text:
+        return text
+    return "\n".join(map(_without_input_value, text.split("\n")))
+
+
+def _without_input_value(line: str) -> str:
+    # The input may contain either marker, so it extends from the first one to the last. A regular
+    # expression would scan the rest of the line once for each `input_value=`.
+    before, _, rest = line.partition("input_value=")
+    _, marker, after = rest.rpartition(", input_type=")
+    return f"{before}input_type={after}" if marker else line
 
 
 def unwrap_group(error: BaseException) -> BaseException:

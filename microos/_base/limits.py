@@ -640,6 +640,9 @@ SPAN_EVENTS_MAX = 64
 SPAN_TEXT_MAX = 1000
 """A span's error messages, events and fields are truncated to this many characters."""
 
+TRACE_HEADER_LENGTH = 32 * KIB
+"""A longer trace header is ignored without being parsed. No valid `tracestate` is this long."""
+
 TRACE_HEADERS_MAX = 4 * KIB
 """The maximum combined size of the `tracestate` and `baggage` headers that a call propagates."""
 

@@ -341,7 +341,13 @@ class CompiledPolicy:
 
 def _pattern(text: str) -> re.Pattern[str]:
     """Compile a pattern in which `*` matches any characters except `/`."""
-    return re.compile("[^/]*".join(map(re.escape, text.split("*"))))
+    first, *others = map(re.escape, text.split("*"))
+    if not others:
+        return re.compile(first)
+    # The earliest match of each inner part leaves the most room for the rest, so the atomic groups
+    # lose nothing. Without them, every `*` would multiply the time that a crafted name takes.
+    inner = "".join(f"(?>[^/]*?{part})" for part in others[:-1])
+    return re.compile(f"{first}{inner}[^/]*{others[-1]}")
 
 
 def check_resource(pattern: str) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from microos._base.exceptions import redact_pydantic_input
 from microos._base.urls import redact_urls
 
 NAMES_MAX = 4096
@@ -25,6 +26,9 @@ ITEMS_MAX = 16
 
 Longer lists end with `+n`, where n is the number of omitted items. JSON output is never truncated.
 """
+
+REDACTION_MARGIN = 4096
+"""The length of the longest secret that `safe_excerpt` hides wherever it occurs in a text."""
 
 
 class LogRecord(msgspec.Struct, frozen=True):
@@ -118,11 +122,33 @@ def _to_primitive(value: Any) -> Any:
 
 def safe_str(value: Any) -> str:
     """Return `str(value)` as valid Unicode without URL credentials, or else a placeholder."""
+    return redact_urls(_str_or_placeholder(value)).encode("utf-8", "backslashreplace").decode()
+
+
+def safe_excerpt(value: Any, length: int) -> str:
+    """Return the first `length` characters of `safe_str(value)`, without pydantic's inputs.
+
+    The text may quote a request of any size, so only its beginning is processed.
+    """
+    text = _str_or_placeholder(value)
+    redacted = redact_pydantic_input(safe_str(text[: length + 2 * REDACTION_MARGIN]))
+    if len(text) > length + 2 * REDACTION_MARGIN:
+        # A secret is recognized by what follows it, such as the `@` after a password. One that we
+        # have cut in two is therefore still there, and the excerpt must end before it.
+        redacted = redacted[:-REDACTION_MARGIN]
+    return redacted[:length]
+
+
+def describe_error(error: BaseException, length: int) -> str:
+    """Return an exception's class name and redacted message, in at most `length` characters."""
+    return f"{type(error).__name__}: {safe_excerpt(error, length)}"[:length]
+
+
+def _str_or_placeholder(value: Any) -> str:
     try:
-        text = str(value)
+        return str(value)
     except Exception as error:
-        text = f"<unprintable {type(value).__name__}: {type(error).__name__}>"
-    return redact_urls(text).encode("utf-8", "backslashreplace").decode()
+        return f"<unprintable {type(value).__name__}: {type(error).__name__}>"
 
 
 def escape_for_terminal(text: str) -> str:

@@ -35,10 +35,10 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import redact_pydantic_input, unwrap_group
+from microos._base.exceptions import unwrap_group
 from microos._base.types import RandomSource
 from microos._telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import describe_error, safe_str
 from microos._telemetry.span import CANCELLED, Span, SpanEvent
 from microos._telemetry.trace_context import (
     EMPTY,
@@ -49,6 +49,7 @@ from microos._telemetry.trace_context import (
     format_traceparent,
     pack_headers,
     propagated_headers,
+    select_trace_headers,
     unpack_headers,
 )
 from microos.errors import RemoteError
@@ -314,8 +315,7 @@ def _describe(error: BaseException) -> tuple[str, bool]:
     error = unwrap_group(error)
     if not isinstance(error, Exception):
         return CANCELLED, False  # This includes KeyboardInterrupt and SystemExit.
-    text = redact_pydantic_input(f"{type(error).__name__}: {safe_str(error)}")
-    return text[: limits.SPAN_TEXT_MAX], not _is_client_error(error)
+    return describe_error(error, limits.SPAN_TEXT_MAX), not _is_client_error(error)
 
 
 def _is_client_error(error: BaseException) -> bool:
@@ -675,11 +675,8 @@ def span(name: str, /, *, parent: Mapping[str, str] | None = None, **fields: Any
     else:
         recorder = recorders[0] if recorders else _without_node
     if parent is not None:
-        lowered: dict[str, str] = {}
-        for key, value in parent.items():  # A framework's mapping may repeat a header.
-            earlier = lowered.get(key.lower())
-            lowered[key.lower()] = value if earlier is None else f"{earlier},{value}"
-        return recorder.received("span", name, extract_parent(lowered), found)
+        sent = select_trace_headers(parent.items())
+        return recorder.received("span", name, extract_parent(sent), found)
     return recorder.span("span", name, found)
 
 

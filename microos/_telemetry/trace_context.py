@@ -13,7 +13,7 @@ Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -24,6 +24,12 @@ SAMPLED = 1
 
 RANDOM = 2
 """The trace flag that indicates that the last seven bytes of the trace ID are random."""
+
+TRACE_HEADERS = (
+    *("traceparent", "tracestate", "baggage", "b3"),
+    *("x-b3-traceid", "x-b3-spanid", "x-b3-sampled", "x-b3-flags"),
+)
+"""The names of the headers that carry trace context."""
 
 STATE_ENTRIES_MAX = 32
 
@@ -53,6 +59,19 @@ class RemoteParent(msgspec.Struct, frozen=True):
     """Headers to propagate downstream."""
     random_flag: int = 0
     """Either `RANDOM` or 0."""
+
+
+def select_trace_headers(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Pick the trace headers out of a request's headers, in the form that `extract_parent` takes.
+
+    Anyone can send these, so a header that exceeds `TRACE_HEADER_LENGTH` is left out unread.
+    """
+    values: dict[str, list[str]] = {}
+    for name, value in headers:
+        if name.lower() in TRACE_HEADERS:
+            values.setdefault(name.lower(), []).append(value)
+    joined = {name: ",".join(repeated) for name, repeated in values.items()}
+    return {name: text for name, text in joined.items() if len(text) <= limits.TRACE_HEADER_LENGTH}
 
 
 def extract_parent(headers: Mapping[str, str]) -> RemoteParent | None:

@@ -13,8 +13,8 @@ from itertools import dropwhile
 from traceback import StackSummary, walk_tb
 
 from microos._base import limits
-from microos._base.exceptions import is_microos_module, redact_pydantic_input
-from microos._telemetry.log_record import safe_str
+from microos._base.exceptions import is_microos_module
+from microos._telemetry.log_record import describe_error, safe_excerpt, safe_str
 from microos.errors import MicroosError
 
 EXCEPTIONS_SHOWN = 8
@@ -88,9 +88,10 @@ def _application_frames(error: BaseException) -> tuple[_Frame, ...]:
 
 def _message(error: BaseException) -> str:
     notes = getattr(error, "__notes__", None)
-    lines = [f"{type(error).__name__}: {safe_str(error)}"]
-    lines += map(safe_str, notes[:EXCEPTIONS_SHOWN] if isinstance(notes, list) else ())
-    return redact_pydantic_input("\n".join(lines))
+    lines = [describe_error(error, limits.SPAN_TEXT_MAX)]
+    if isinstance(notes, list):
+        lines += [safe_excerpt(note, limits.SPAN_TEXT_MAX) for note in notes[:EXCEPTIONS_SHOWN]]
+    return "\n".join(lines)
 
 
 @lru_cache(maxsize=256)

@@ -20,8 +20,16 @@ Protocol messages don't use this package. They are serialized by `microos._base.
 produces a canonical encoding.
 """
 
-from microos._values.codec import UNTYPED, Codec, codec_of, json_schemas
+from microos._values.codec import UNTYPED, Codec, codec_of, json_schemas, storage_codec_of
 from microos._values.errors import InvalidValueError
 from microos._values.shapes import hints_of
 
-__all__ = ["UNTYPED", "Codec", "InvalidValueError", "codec_of", "hints_of", "json_schemas"]
+__all__ = [
+    "UNTYPED",
+    "Codec",
+    "InvalidValueError",
+    "codec_of",
+    "hints_of",
+    "json_schemas",
+    "storage_codec_of",
+]

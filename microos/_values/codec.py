@@ -33,8 +33,7 @@ _PACK_PROBLEMS: dict[type, str] = {
 }
 _LOSSY_ROUND_TRIP = (
     "the value does not survive a serialization round trip; make sure that validators are "
-    "idempotent, serializers are lossless, union members are distinguishable and no populated "
-    "fields are excluded"
+    "idempotent, serializers are lossless and union members are distinguishable"
 )
 
 
@@ -74,6 +73,25 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
         ) from error
 
 
+def storage_codec_of(hint: Any, where: str) -> Codec[Any]:
+    """Return the codec for the declared type of a bucket, a table or a config value.
+
+    A message leaves out a field with `Field(exclude=True)`, as its author intended. Storage has the
+    only copy of a value, so it would lose that field for good.
+
+    Raises:
+        TypeError: If values of this type can't survive a round trip, or have an excluded field.
+    """
+    codec = codec_of(hint, where)
+    if codec.excluded_fields:
+        raise TypeError(
+            f"{where}: the type {type_name(hint)} cannot be stored, because "
+            f"{codec.excluded_fields[0]} is excluded from serialization and would be lost; store a "
+            "model that doesn't exclude it, and use SecretStr to keep it out of HTTP responses"
+        )
+    return codec
+
+
 @lru_cache(1024)
 def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
     return Codec(hint)
@@ -87,6 +105,12 @@ class Codec(Generic[T]):
         self.shape = shape_of(hint)
         shapes = list(self.shape.walk())
         self._has_models = any(shape.is_pydantic for shape in shapes)
+        self.excluded_fields = [
+            f"{shape.cls.__name__}.{field.name}"
+            for shape in shapes
+            for field in shape.fields.values()
+            if field.is_excluded
+        ]
         self._pydantic = _pydantic_validator(hint, self.shape)
         self._may_change = any(has_post_init(shape.cls) for shape in shapes) or (
             self._has_models if self._pydantic is None else self._pydantic.may_change

@@ -8,10 +8,15 @@ from typing import Any
 
 import msgspec
 
+from microos._base import limits
+
 SUPPORTED = "use built-in types, dataclasses, TypedDicts, msgspec Structs or pydantic models"
 """The hint appended to error messages about a value or a type that cannot be encoded."""
 
 _QUOTES_INPUT = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
+
+_WORD = re.compile(r"(?<![\w@./+-])[\w@./+-]*\w")
+"""Without the lookbehind, a run of punctuation would be scanned once from each of its positions."""
 
 
 class InvalidValueError(ValueError):
@@ -33,14 +38,17 @@ class SubstituteError(InvalidValueError):
 
 
 def redact_input(message: str, plain: Any) -> str:
-    """Redact the words in a custom validator's message that also occur in its input."""
+    """Truncate a custom validator's message, and redact the words that also occur in its input."""
+    # Each word is looked up in the whole input, so the number of words must be bounded. A word
+    # that is cut in two still occurs in the input.
+    message = message[: limits.HANDLER_ERROR_LENGTH]
     leaves = " ".join(map(_normalize, _leaves(plain)))
 
     def redact(word: re.Match[str]) -> str:
         letters = _normalize(word[0])
         return "..." if len(letters) > 3 and letters in leaves else word[0]
 
-    return re.sub(r"[\w@./+-]*\w", redact, message)
+    return _WORD.sub(redact, message)
 
 
 def _leaves(plain: Any) -> Iterator[str]:

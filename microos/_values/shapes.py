@@ -55,6 +55,11 @@ class RecordField(NamedTuple):
     info: Any = None
     """pydantic's `FieldInfo`, if the record is a pydantic model or dataclass."""
 
+    @property
+    def is_excluded(self) -> bool:
+        """Whether the field is declared with `Field(exclude=True)`, and so is never encoded."""
+        return self.info is not None and bool(self.info.exclude)
+
 
 class Shape:
     """The structure of a declared type.

@@ -378,16 +378,13 @@ def differences(
         yield path, True  # It was decoded as a different member of a union.
     elif shape.kind == "record":
         is_validated |= shape.is_pydantic or has_post_init(shape.cls)
+        sent = [field for field in shape.fields.values() if not field.is_excluded]
         parts = (
             (getattr(before, f.name, None), getattr(after, f.name, None), f.shape, f".{f.name}")
-            for f in shape.fields.values()
+            for f in sent
         )
-        for field in shape.fields.values():
-            name, is_excluded = field.name, field.info and field.info.exclude
-            if is_excluded and not _is_equal(getattr(before, name), getattr(after, name)):
-                yield f"{path}.{name}", True
         if shape.is_model and not shape.is_root_model:
-            for field in shape.fields.values():
+            for field in sent:
                 if field.name in after.model_fields_set - before.model_fields_set:
                     yield f"{path}.{field.name}", True
     elif len(before) != len(after):

@@ -33,7 +33,7 @@ from microos._base.hlc import to_unix_time
 from microos._base.watch import Watch
 from microos._cluster.kernel import Kernel
 from microos._security.audit import AuditRecord
-from microos._values import UNTYPED, codec_of
+from microos._values import UNTYPED, storage_codec_of
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     ConfigSource,
@@ -259,7 +259,7 @@ class Config(Handle):
             TypeError: If the type is not supported.
         """
         parse_path(path)
-        codec_of(type, f"config {path!r}")
+        storage_codec_of(type, f"config {path!r}")
         return self._values.declare(path, type, namespace)
 
     @in_caller

@@ -29,7 +29,7 @@ from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.combiner import UpdateCombiner
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
-from microos._values import Codec, InvalidValueError, codec_of
+from microos._values import Codec, InvalidValueError, storage_codec_of
 from microos.config._access import document_resource
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
@@ -146,7 +146,7 @@ class ConfigValue(Handle, Generic[T]):
         self._updates = values._updates
         self._path = path
         self._of = of
-        self._codec: Codec[T] = codec_of(of, f"config {path!r}")
+        self._codec: Codec[T] = storage_codec_of(of, f"config {path!r}")
         self._environment = resolver.environment(path, self._codec)
         self._namespace = namespace
         self._valid = b""

@@ -319,7 +319,7 @@ class ServedDatabase:
             path = paths[values.index(None)]
             raise UnavailableError(
                 f"database {self.name!r}: the URL references the config value {path!r}, which is "
-                f"not set; run `microos config set {path} VALUE --text --secret`",
+                f"not set; pipe it into `microos config set {path} - --text --secret`",
                 reason="storage",
             )
         url, before = self._template, self._database

@@ -67,7 +67,7 @@ MYSQL_SESSION = (
 
 # libpq doesn't report the SQLSTATE of a failed login. PyMySQL's messages start with the error code.
 DENIAL = (
-    r"authentication failed|no password supplied|pg_hba\.conf|FATAL: .*(does not exist|permi)"
+    r"authentication failed|no password supplied|pg_hba\.conf|FATAL: .{0,300}(does not exist|permi)"
     r"|^\((1044|1045|1049|1130|1142|1698),"
 )
 

@@ -23,7 +23,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.codec import Decoder, type_name
 from microos._base.handle import Handle, any_thread, in_caller
-from microos._values import UNTYPED, Codec, InvalidValueError, codec_of
+from microos._values import UNTYPED, Codec, InvalidValueError, storage_codec_of
 from microos._values.shapes import Shape, members_of
 from microos.db._backend import NEVER, FieldKind, StoredRow
 from microos.db._messages import NAME, SearchRequest, SearchResponse, TableDefinition, WriteMode
@@ -124,7 +124,7 @@ class Table(Handle, Generic[T]):
         """The name of the table."""
         self._call = call
         self._events = events
-        self._codec: Codec[T] = codec_of(type, f"table {name!r}")
+        self._codec: Codec[T] = storage_codec_of(type, f"table {name!r}")
         records = members_of(self._codec.shape)
         self._keys = {field.name: key for each in records for key, field in each.fields.items()}
         self._keys |= {key: key for key in self._keys.values()}

@@ -128,11 +128,16 @@ class RedisLog:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._redis = redis
+        url = re.sub("^valkey", "redis", kernel.settings.event.backend)
+        # Before version 6, redis-py accepts a certificate that was issued for any other host.
+        checks_host = url.startswith("rediss:") and "ssl_cert_reqs=none" not in url
+        tls: dict[str, Any] = {"ssl_check_hostname": True} if checks_host else {}
         self._client: Any = redis.Redis.from_url(
-            re.sub("^valkey", "redis", kernel.settings.event.backend),
+            url,
             socket_timeout=TIMEOUT,
             socket_connect_timeout=TIMEOUT,
             retry=Retry(NoBackoff(), 0),  # Fail fast if Redis is unreachable.
+            **tls,
         )
         # The braces are a hash tag, which makes Redis Cluster put all the keys on one server.
         prefix = f"{{microos:{kernel.settings.cluster}}}:events"

@@ -331,7 +331,6 @@ class OAuthApp:
                 str(request.url.replace(query="")),
                 request.url.query,
                 request.headers,
-                request.cookies,
                 host,
                 body,
             )

@@ -139,7 +139,6 @@ class OAuthRequest(msgspec.Struct, frozen=True):
     query: str
     headers: Mapping[str, str]
     """The headers, keyed by lowercase name."""
-    cookies: Mapping[str, str]
     host: str
     """The client's IP address."""
     body: bytes
@@ -297,9 +296,9 @@ class AuthorizationServer:
             return redirect_back(
                 error=error.reason, error_description=sanitize_description(str(error))
             )
-        problem, status, cookie = "", 200, request.cookies.get(COOKIE, "")
-        if not BASE64URL_32_BYTES.fullmatch(cookie):
-            cookie = ""
+        problem = ""
+        status = 200
+        cookie = _login_cookie(request)
         if form.get("answer") == "deny":
             return redirect_back(error="access_denied")
         if form and not (cookie and compare_digest(form.get("form", "").encode(), cookie.encode())):
@@ -348,6 +347,17 @@ def _check_login(query: Mapping[str, str]) -> None:
             "invalid_request",
             "PKCE is required: send code_challenge and code_challenge_method=S256",
         )
+
+
+def _login_cookie(request: OAuthRequest) -> str:
+    """Return the value of our cookie, or an empty string if it is missing or malformed."""
+    # The other cookies aren't parsed, because unquoting them takes quadratic time before Python
+    # 3.11.10 and 3.12.6 (CVE-2024-7592).
+    for pair in request.headers.get("cookie", "").split(";"):
+        name, _, value = pair.strip().partition("=")
+        if name == COOKIE and BASE64URL_32_BYTES.fullmatch(value):
+            return value
+    return ""
 
 
 def _page(title: str, content: str, status: int, cookie: str = "") -> RawResponse:

@@ -40,7 +40,7 @@ from microos._base.handle import (
 )
 from microos._base.types import Version
 from microos._security.access import RESERVED_PREFIXES, Authorizer
-from microos._values import Codec, InvalidValueError, codec_of
+from microos._values import Codec, InvalidValueError, storage_codec_of
 from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
 from microos.kv._iterators import KeyWatch, Scan
 from microos.ring.entry import (
@@ -141,7 +141,7 @@ class Bucket(Handle, Generic[T]):
         self._ttl = _validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
-        self._codec: Codec[T] = codec_of(type, f"bucket {name!r}")
+        self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
 
     # Reading.
 

@@ -122,6 +122,9 @@ class RedisBackend(BucketBackend):
         durable, evict = options.pop("durable", "false"), options.pop("evict", "false")
         if {durable, evict} - {"true", "false"} or not re.fullmatch(r"/?\d*", parts.path):
             raise ValueError
+        if parts.scheme in ("rediss", "valkeys"):
+            # Before version 6, redis-py accepts a certificate that was issued for any other host.
+            options.setdefault("ssl_check_hostname", options.get("ssl_cert_reqs") != "none")
         self._is_declared_durable = durable == "true"
         self.accepts_eviction = evict == "true"
         self._prefix: bytes = options.pop("prefix", default_prefix).encode()
@@ -319,7 +322,7 @@ class RedisBackend(BucketBackend):
     def _inspect(self, address: Address) -> tuple[bool, str]:
         """Return whether a primary evicts keys, and why it may lose writes, if it may."""
         try:
-            info = dict(re.findall(r"(\w+):(.*)\r", self._call(address, "INFO").decode()))
+            info = dict(re.findall(r"(?m)^(\w+):(.*)\r", self._call(address, "INFO").decode()))
         except redis.ResponseError:
             return False, "its configuration can't be verified, because INFO is disabled"
         if info.get("role") == "slave":

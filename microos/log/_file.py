@@ -14,9 +14,10 @@ import stat
 import time
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from logging.handlers import RotatingFileHandler, WatchedFileHandler
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -47,8 +48,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         return self.baseFilename
 
     def _open(self) -> Any:
-        # Disable buffering, or a forked child would inherit pending data and write it again.
-        stream = open(self._path, "ab", buffering=0)  # noqa: SIM115
+        stream = _open_for_appending(self._path)
         self._is_regular = stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
         try:
             if self._is_regular:
@@ -56,7 +56,7 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         except OSError:
             stream.close()
             own_path = self._path.with_stem(f"{self._path.stem}.{os.getpid()}")
-            stream = open(own_path, "ab", buffering=0)  # noqa: SIM115
+            stream = _open_for_appending(own_path)
             self._remove_stale_files()
         self.baseFilename = os.fspath(stream.name)
         status = os.fstat(stream.fileno())
@@ -98,6 +98,12 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             with suppress(OSError):
                 self.stream.truncate(size)
             raise
+
+
+def _open_for_appending(path: Path) -> BinaryIO:
+    """Open a log file. A new one is private, because log lines and tracebacks quote users' data."""
+    # Disable buffering, or a forked child would inherit pending data and write it again.
+    return open(path, "ab", buffering=0, opener=partial(os.open, mode=0o600))
 
 
 def _first_timestamp(path: str) -> float:

@@ -214,15 +214,27 @@ def tracebacks_of(record: logging.LogRecord) -> list[str]:
 
 
 def _encode_line(line: dict[str, Any]) -> str:
+    """Encode a line as JSON, shortening it until it fits into `LOG_LINE_MAX`.
+
+    The fields may come from a request. Each round therefore halves all the long strings or the
+    number of fields, so that the work doesn't grow with the square of that number.
+    """
     text = redact_urls(msgspec.json.encode(line).decode())
+    length = limits.LOG_LINE_MAX
     while len(text) > limits.LOG_LINE_MAX:
-        longest = max(line, key=lambda key: len(line[key]) if isinstance(line[key], str) else 0)
-        if isinstance(line[longest], str) and len(line[longest]) > TEXT_MAX:
-            line[longest] = f"{line[longest][: len(line[longest]) // 2]}…"
-        else:  # No string is long enough to truncate, so drop half of the fields.
+        if length > TEXT_MAX:
+            length //= 2
+            line = {key: _truncated(value, length) for key, value in line.items()}
+        else:
             line = dict(list(line.items())[: len(line) // 2])
         text = redact_urls(msgspec.json.encode(line).decode())
     return text
+
+
+def _truncated(value: Any, length: int) -> Any:
+    if isinstance(value, str) and len(value) > length:
+        return f"{value[:length]}…"
+    return value
 
 
 def _label_name(key: object, fields: Mapping[str, Any], line: Mapping[str, Any]) -> str:
@@ -231,8 +243,11 @@ def _label_name(key: object, fields: Mapping[str, Any], line: Mapping[str, Any])
     A dot would make `a.b` a member of an object `a`, which conflicts with every label named `a`.
     """
     name = safe_str(key).replace(".", "_").strip() or "_"
+    suffix = "_"
     while f"labels.{name}" in line or (name != key and name in fields):
-        name += "_"
+        name += suffix
+        # Adding one more underscore for each of many colliding keys would take quadratic time.
+        suffix = str(len(line))
     return f"labels.{name}"
 
 

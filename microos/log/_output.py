@@ -255,7 +255,7 @@ def setup(
         if file is not None:
             from microos.log._file import RotatingLogFile
 
-            Path(file).parent.mkdir(parents=True, exist_ok=True)
+            Path(file).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             destination = RotatingLogFile(Path(file), size_max, age_max)
             destination.open()
             outputs.append(LogOutput(EcsFormatter(fields or {}), destination))

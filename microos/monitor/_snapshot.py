@@ -159,7 +159,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         """The command that adds a node to this cluster."""
         if self.has_tokens:
             return (
-                "`microos-node --join-token TOKEN --data-dir DIR`, with a new token from "
+                "`MICROOS_JOIN_TOKEN=TOKEN microos-node --data-dir DIR`, with a new token from "
                 "`microos cluster token`"
             )
         label = shlex.quote(self.cluster_label)

@@ -40,7 +40,7 @@ from microos._base import limits
 from microos._base.callbacks import do_nothing, in_context
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import mark_as_request_error, redact_pydantic_input, unwrap_group
+from microos._base.exceptions import mark_as_request_error, unwrap_group
 from microos._base.handle import run_inline
 from microos._base.scheduler import Scheduler
 from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -48,7 +48,7 @@ from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, SameLoopAdapter
 from microos._security.access import LEEWAY, Authorizer, Identity
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -641,11 +641,11 @@ class _ErrorBoundary(NamedTuple):
         # `str(error)` runs application code that may itself raise, but `traceback` guards against
         # that.
         explained = traceback.TracebackException(type(error), error, frame or error.__traceback__)
-        text = redact_pydantic_input(f"{type(cause).__name__}: {safe_str(cause)}")
-        text = text[: limits.HANDLER_ERROR_LENGTH]
-        # Truncate from the front, to keep the innermost frame and the error itself.
-        frames = redact_pydantic_input(safe_str("".join(explained.format())))
-        frames = frames[-limits.TRACEBACK_LENGTH :]
+        text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
+        # Shorten each part, so that a long message doesn't displace the frames. Then truncate from
+        # the front, to keep the innermost frame and the error itself.
+        parts = [safe_excerpt(part, limits.TRACEBACK_LENGTH // 2) for part in explained.format()]
+        frames = "".join(parts)[-limits.TRACEBACK_LENGTH :]
         self.observe("service", HandlerFailed(endpoint, id, text, frames))
         facts: dict[str, object] = {
             "type": f"{type(cause).__module__}.{type(cause).__qualname__}",

@@ -15,7 +15,7 @@ from microos._base import limits
 from microos._base.exceptions import redact_pydantic_input
 from microos._base.extras import missing_extra
 from microos._telemetry import span_recorder as recorder
-from microos._telemetry.log_record import safe_str
+from microos._telemetry.log_record import safe_excerpt, safe_str
 from microos._telemetry.span import Span, SpanEvent
 from microos._telemetry.span_recorder import OpenSpan
 from microos._telemetry.trace_context import (
@@ -122,15 +122,12 @@ class _OtelSpanProcessor(SpanProcessor):
         ours._trace.clock_offset = span.start_time / 1e9 - ours._started
         ours._events = tuple(SpanEvent(event.timestamp / 1e9, event.name) for event in span.events)
         if span.status.status_code is StatusCode.ERROR:
-            ours._fail(_redact(span.status.description or "error")[: limits.SPAN_TEXT_MAX])
+            ours._fail(safe_excerpt(span.status.description or "error", limits.SPAN_TEXT_MAX))
             for event in span.events:
                 if stack := (event.attributes or {}).get("exception.stacktrace"):
-                    ours._traceback = (_redact(stack)[-limits.TRACEBACK_LENGTH :],)
+                    redacted = redact_pydantic_input(safe_str(stack))
+                    ours._traceback = (redacted[-limits.TRACEBACK_LENGTH :],)
         ours._end()
-
-
-def _redact(text: object) -> str:
-    return redact_pydantic_input(safe_str(text))
 
 
 def _context_of(trace_id: str, span_id: str, flags: int = SAMPLED, state: str = "") -> SpanContext:

@@ -20,6 +20,7 @@ from typing import Any
 
 from microos._telemetry.durations import SERVER_ERROR
 from microos._telemetry.span_recorder import SERVER, OpenSpan, _current, span
+from microos._telemetry.trace_context import TRACE_HEADERS, select_trace_headers
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Any]]
@@ -27,11 +28,8 @@ Send = Callable[[Any], Awaitable[None]]
 AsgiApp = Callable[[Message, Receive, Send], Any]
 WsgiApp = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
-HEADERS = (
-    *("traceparent", "tracestate", "baggage", "b3"),
-    *("x-b3-traceid", "x-b3-spanid", "x-b3-sampled", "x-b3-flags"),
-)
-"""The trace context headers to look up in a WSGI environment."""
+WSGI_KEYS = {name: f"HTTP_{name.upper().replace('-', '_')}" for name in TRACE_HEADERS}
+"""The key of each trace header in a WSGI environment."""
 
 PATH_MAX = 200
 """A span's `path` field is truncated to this many characters."""
@@ -152,10 +150,9 @@ class AsgiTracingMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        parent: dict[str, str] = {}
-        for name, value in scope["headers"]:
-            key = name.decode("latin-1")
-            parent[key] = ",".join([*filter(None, [parent.get(key)]), value.decode("latin-1")])
+        parent = select_trace_headers(
+            (name.decode("latin-1"), value.decode("latin-1")) for name, value in scope["headers"]
+        )
         method = scope["method"]
         receive, send = hide_from_server(_current, receive, send)
 
@@ -194,8 +191,7 @@ class WsgiTracingMiddleware:
         self, environment: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
         """Handle a request inside a span."""
-        sent = {name: environment.get(f"HTTP_{name.upper().replace('-', '_')}") for name in HEADERS}
-        parent = {name: value for name, value in sent.items() if value is not None}
+        parent = {name: environment[key] for name, key in WSGI_KEYS.items() if key in environment}
         route = None
 
         def start_traced(status: str, *arguments: Any) -> Any:

@@ -230,7 +230,7 @@ def test_introspection_reports_only_valid_access_tokens_as_active() -> None:
         body = urlencode({"client_id": "operator", "client_secret": "s", "token": token}).encode()
         kind = {"content-type": "application/x-www-form-urlencoded"}
         found: dict[str, Any] = json.loads(
-            introspect(OAuthRequest("POST", "", "", kind, {}, "127.0.0.1", body)).body
+            introspect(OAuthRequest("POST", "", "", kind, "127.0.0.1", body)).body
         )
         return found
 

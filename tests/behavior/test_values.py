@@ -198,3 +198,42 @@ async def test_environment_values_are_parsed_by_the_declared_type(app: App) -> N
     assert found.labels == {"commit": "1234e56"}
     assert node.config.value("app.password", str).current == "483920"
     assert (node.config.get("app.password"), node.config.get("app.version")) == (483920, "1.10")
+
+
+class Member(BaseModel):
+    name: str
+    password_hash: str = Field("", exclude=True)
+
+
+async def test_an_excluded_field_is_left_out_of_messages_and_rejected_by_storage(app: App) -> None:
+    members = microos.Service("members")
+    ann = Member(name="ann", password_hash="made-up")
+
+    @members.rpc
+    async def create() -> Member:
+        return ann
+
+    @members.rpc
+    async def describe() -> dict[str, Any]:
+        return {"member": ann}
+
+    @members.rpc
+    async def listing() -> AsyncIterator[Member]:
+        yield ann
+
+    @members.task
+    async def hash_of(member: Member) -> str:
+        return member.password_hash
+
+    await app.open(members)
+    node = await app.open()
+
+    assert await node.call(microos.remote("members.create", returns=dict)) == {"name": "ann"}
+    assert await node.call(describe) == {"member": {"name": "ann"}}
+    async with node.call(listing) as items:
+        assert [each async for each in items] == [Member(name="ann")]
+    task = await node.tasks.enqueue(hash_of, ann)
+    assert await task.result() == ""
+    for declare in (node.kv.bucket, node.config.value):
+        with pytest.raises(TypeError, match=r"Member\.password_hash is excluded"):
+            declare("members", list[Member])

@@ -210,7 +210,7 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
 
 def pod_environment(container: dict[str, Any], name: str, ip: str) -> dict[str, str]:
     """Resolve a container's variables as the kubelet does."""
-    [secret] = re.findall(r"kubectl create secret generic (\S+) --from-literal=(\w+)=", PAGE)
+    [secret] = re.findall(r"kubectl create secret generic (\S+) --from-file=(\w+)=", PAGE)
     found: dict[str, str] = {}
     for variable in container["env"]:
         match variable:

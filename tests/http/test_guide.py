@@ -69,7 +69,7 @@ def run_commands(guide: str, folder: Path, ready: str) -> str:
 
 def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     # This response never ends.
-    guide = re.sub("(?m)^(curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", read_guide("http.md"))
+    guide = re.sub("(?m)^(.* curl -N .*)$", r"\1 | grep -m 1 ^data: > tail", read_guide("http.md"))
 
     responses = json_of(run_commands(guide, tmp_path, """microos call shop.price '"book"'"""))
 
@@ -77,8 +77,8 @@ def test_the_commands_of_the_guide_work(tmp_path: Path) -> None:
     assert [each["data"]["version"] for each in responses[2:4]] == [1, 2]
     assert '"order.placed"' in (tmp_path / "tail").read_text()
     assert json.loads((tmp_path / "api.json").read_text())["openapi"] == "3.1.0"
-    requests = "\n".join(blocks(guide, "sh"))
-    assert len(responses) + 3 == requests.count("curl ")  # The others print no JSON.
+    requests = re.findall("(?m)^api |^echo .* curl ", "\n".join(blocks(guide, "sh")))
+    assert len(responses) + 3 == len(requests)  # The others print no JSON.
 
 
 @pytest.mark.srv

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -65,3 +66,19 @@ def test_every_output_has_all_lines_or_reports_how_many_were_dropped(
         *("c", "d"),
     ]
     assert lines[3]["labels.count"] == "2"
+
+
+def test_log_files_are_private(tmp_path: Path) -> None:
+    first = RotatingLogFile(tmp_path / "shop.log", 10, DAY)
+    second = RotatingLogFile(tmp_path / "shop.log", 10, DAY)  # Another worker gets its own file.
+
+    umask = os.umask(0)
+    try:
+        for each in (first, second, first):
+            each.write(b"a line that fills the file\n")
+    finally:
+        os.umask(umask)
+        first.close()
+        second.close()
+
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600] * 3

@@ -358,9 +358,9 @@ from shop.stock import service as stock
 """The services and data that the operator commands refer to."""
 
 ELSEWHERE = re.compile(
-    r"top +#|--follow|event tail|curl -N"  # These run until interrupted.
-    r"|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |microos run |^MICROOS"
-    r"|microos cluster|--bootstrap tokens|--join-token"
+    r"top +#|--follow|event tail"  # These run until interrupted.
+    r"|^api|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |microos run "
+    r"|^MICROOS|microos cluster|--bootstrap tokens"
     r"|event \S+ mailer|microos forget"  # `test_remedies.py`
 )
 """Commands that other tests cover with their own arguments."""

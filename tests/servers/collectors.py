@@ -8,9 +8,13 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+import pytest
+
 from tests.proc.processes import free_port
 from tests.servers.databases import Server, java
-from tests.servers.programs import program
+from tests.servers.programs import SERVERS
+
+TELEGRAF = SERVERS / "usr/bin/telegraf"
 
 
 class Zipkin(Server):
@@ -33,6 +37,8 @@ class Telegraf(Server):
     """A Telegraf agent that aggregates StatsD metrics, and writes its running totals to a file."""
 
     def __init__(self, folder: Path) -> None:
+        if not TELEGRAF.exists():  # Unlike the other servers, it is optional under `make test-all`.
+            pytest.skip("telegraf has not been built; run tests/servers/fetch")
         self._port = free_port()
         self._output = folder / "metrics.json"
         (folder / "telegraf.conf").write_text(f"""
@@ -50,7 +56,7 @@ class Telegraf(Server):
             files = ["{self._output}"]
             data_format = "json"
         """)
-        command = [program("telegraf"), folder / "telegraf.conf"]
+        command = [TELEGRAF, folder / "telegraf.conf"]
         super().__init__(f"127.0.0.1:{self._port}", command, self._greet, folder)
 
     def start(self) -> None:

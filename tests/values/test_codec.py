@@ -274,10 +274,6 @@ class Masked(BaseModel):
     card: Annotated[str, pydantic.PlainSerializer(lambda card: "****")]
 
 
-class Hidden(BaseModel):
-    note: str | None = Field(default=None, exclude=True)
-
-
 @dataclasses.dataclass
 class Prefixed:
     name: str
@@ -295,7 +291,7 @@ class Twin(BaseModel):
     [
         (Doubled, Doubled(cents=1), "$.cents"),
         (list[Masked], [Masked(card=SECRET)], "$[0].card"),
-        (Any, {"a": Hidden(note=SECRET)}, "$.note"),
+        (Any, {"a": Masked(card=SECRET)}, "$.card"),
         (Prefixed, Prefixed(SECRET), "$.name"),
         (Any, Prefixed(SECRET), "$.name"),
         (list[User | Twin], [Twin(name=SECRET)], "$[0]"),

@@ -71,7 +71,7 @@ async def create_token(
 ) -> JoinTokenCreated:
     """Create a join token for a new machine.
 
-    Start the new node with `microos-node --join-token TOKEN`.
+    Start the new node with `MICROOS_JOIN_TOKEN=TOKEN microos-node`.
 
     Args:
         services: A service that the machine may register. Default: any service.
