@@ -362,6 +362,9 @@ EVENT_RETENTION_BYTES = 1024 * MIB
 """The default retention limits, which can be changed with `microos event retention`."""
 
 EVENT_GROUPS_MAX = 1000
+CLIENT_GROUPS_MAX = 200
+"""How many of those groups an untrusted machine may hold, together with those of its service."""
+
 EVENT_CONSUMERS_MAX = 1000
 """The maximum number of consumers per group."""
 
@@ -417,6 +420,9 @@ TASK_CONCURRENCY_MAX = 4096
 TASKS_LISTED_MAX = 500
 
 SCHEDULES_MAX = 1000
+SERVICE_SCHEDULES_MAX = 200
+"""How many of those schedules may belong to one service."""
+
 CRON_EXPRESSION_LENGTH = 256
 CRON_MISSED_MAX = 1000
 """The number of missed ticks that are counted after one outage."""
@@ -424,6 +430,9 @@ CRON_MISSED_MAX = 1000
 
 # Authentication and authorization.
 ACCOUNTS_MAX = 10_000
+
+SIGN_UP_ACCOUNTS_MAX = ACCOUNTS_MAX - 100
+"""The number of accounts at which sign-ups stop, so that administrators can still create some."""
 
 ACCOUNT_STRING_LENGTH = 1024
 """The maximum length in characters of an account field, such as a scope, redirect URL or hash."""

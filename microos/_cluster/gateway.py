@@ -29,6 +29,7 @@ from microos._security.access import (
     ActorKind,
     Authorizer,
     Identity,
+    TokenRecipient,
     on_behalf_of,
 )
 from microos.errors import MicroosError, UnavailableError
@@ -88,10 +89,11 @@ class ClientGateway:
         Raises:
             NoQuorumError: If this node hasn't loaded the policy yet.
         """
+        recipient = TokenRecipient(call.caller, call.endpoint)
         if is_untrusted(call.caller) and not call.endpoint.startswith(_RENEWAL_ENDPOINTS):
-            verified = await self._verify_or_renew(call.token, call.caller, call.deadline)
+            verified = await self._verify_or_renew(call.token, recipient, call.deadline)
         else:
-            verified = await self._verify(call.token)
+            verified = await self._verify(call.token, recipient)
         identity, token_error = verified
         if is_untrusted(call.caller):
             is_relayed = bool(call.flags & COMMAND)
@@ -119,7 +121,8 @@ class ClientGateway:
             presented = reply.body.decode(errors="replace"), self._calls.service_of(client_id)
             self._presented[client_id] = presented
         token, service = presented
-        identity, token_error = await self._verify_or_renew(token, client_id, deadline)
+        recipient = TokenRecipient(client_id, TOKEN)
+        identity, token_error = await self._verify_or_renew(token, recipient, deadline)
         return Actor(identity, service, client_id, token_error)
 
     async def _present_token(self, call: IncomingCall) -> bytes:
@@ -130,20 +133,21 @@ class ClientGateway:
         return b"" if own is None else own.token.encode()
 
     async def _verify_or_renew(
-        self, token: str, client_id: NodeId, deadline: float
+        self, token: str, recipient: TokenRecipient, deadline: float
     ) -> tuple[Identity | None, str]:
         """Verify a client's token or, if it is invalid, the replacement that the client offers."""
-        identity, token_error = await self._verify(token)
+        identity, token_error = await self._verify(token, recipient)
         if token_error:
+            client_id = NodeId(recipient.sender)
             deadline = min(deadline, self._calls.scheduler.now() + RENEWAL_TIMEOUT)
             with suppress(MicroosError):
                 reply = await self._calls.attempt(client_id, TOKEN, token.encode(), deadline)
                 if reply.body:
-                    return await self._verify(reply.body.decode(errors="replace"))
+                    return await self._verify(reply.body.decode(errors="replace"), recipient)
         return identity, token_error
 
-    async def _verify(self, token: str) -> tuple[Identity | None, str]:
+    async def _verify(self, token: str, recipient: TokenRecipient) -> tuple[Identity | None, str]:
         access = self._access
         if not access.is_known:
             await access.learn(POLICY_LOAD_TIMEOUT)
-        return await access.identify(token)
+        return await access.identify(token, recipient)

@@ -28,6 +28,9 @@ A request is evaluated in this order:
 
 Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
 Rules don't apply to them, and untrusted clients are denied access.
+
+A callee sees the token of every call that it receives, so a token that it must not reuse is *bound*
+to the calling node. Only a request that arrives on that node's connection can present such a token.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ import re
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Annotated, Any, Literal, NoReturn
+from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 
 import msgspec
 
@@ -70,9 +73,13 @@ ADMIN = "microos:admin"
 ADMIN_READ = "microos:admin:read"
 """The scope that grants every read-only admin operation."""
 
+SIGN_UP = "microos:account:signup"
+"""The scope that grants creating users, with no more than the creator's own application scopes."""
+
 PLATFORM_SCOPES = (
     ADMIN,
     ADMIN_READ,
+    SIGN_UP,
     *(
         f"microos:{area}:{permission}"
         for area in (
@@ -94,6 +101,8 @@ PLATFORM_SCOPES = (
     "microos:monitor:write",
 )
 """The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
+
+_PLATFORM_SCOPE_SET = frozenset(PLATFORM_SCOPES)
 
 SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
 """The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
@@ -142,13 +151,17 @@ class Identity(msgspec.Struct, frozen=True):
     metadata: Mapping[str, str] = {}
     """The account's metadata."""
     token: str = ""
-    """The raw token, which is forwarded with any calls that a handler makes for this account."""
+    """The raw token. Unless it has a `holder`, a handler's own calls forward it."""
     held: frozenset[str] = frozenset()
     """All of the account's scopes, including those that this token doesn't grant.
 
     Deny rules match against this set, so that an account can't evade a rule by requesting a token
     with fewer scopes.
     """
+    holder: str = ""
+    """The ID of the only node that can use the token, or an empty string if any bearer can."""
+    is_service: bool = False
+    """Whether the holder is a service that is calling for itself, rather than for someone else."""
 
     def __repr__(self) -> str:
         return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
@@ -317,6 +330,16 @@ class CompiledPolicy:
                 return rule.allow
         return not has_rules
 
+    def allowed_names(self, operation: str, source: str) -> list[str]:
+        """Return the name patterns of the rules that allow a data operation to a service."""
+        names = []
+        for rule, (_, sender) in zip(self.rules, self._patterns, strict=True):
+            covered, slash, name = rule.resource.partition("/")
+            is_relevant = rule.allow and slash and sender.fullmatch(source)
+            if is_relevant and _pattern(covered).fullmatch(operation):
+                names.append(name)
+        return names
+
     def _rules_for(self, resource: str, source: str) -> tuple[bool, tuple[Rule, ...]]:
         """Return whether any rule covers this kind of operation, plus the matching rules."""
         known = self._matching.get((resource, source))
@@ -385,7 +408,8 @@ def command_scope(needed: str, scopes: Collection[str]) -> str:
     Args:
         needed: The operation's own scope, such as `microos:config:write`.
     """
-    general = (ADMIN, ADMIN_READ) if needed.endswith(":read") else (ADMIN,)
+    is_admin_read = needed.startswith("microos:") and needed.endswith(":read")
+    general = (ADMIN, ADMIN_READ) if is_admin_read else (ADMIN,)
     return next((scope for scope in (needed, *general) if scope in scopes), needed)
 
 
@@ -497,9 +521,27 @@ def current_identity() -> Identity | None:
     return None if acting is None else acting._identity
 
 
-def has_user() -> bool:
-    """Return whether the current code acts for an account, or was started by code that did."""
-    return _acting.get() is not None
+def acts_for_itself() -> bool:
+    """Return whether the current code's calls are those of this process's own service.
+
+    They aren't during an admin operation or a user's request, nor in a task that has outlived one,
+    because none of these may gain the service account's privileges.
+    """
+    if actor.get() is not None:
+        return False
+    acting = _acting.get()
+    if acting is None:
+        return True
+    caller = acting._identity
+    return caller is not None and caller.is_service
+
+
+def acts_for_operator() -> bool:
+    """Return whether the current code's calls forward a token that grants admin operations."""
+    identity = current_identity()
+    if identity is None or identity.holder or identity.audience:
+        return False
+    return not identity.scopes.isdisjoint(_PLATFORM_SCOPE_SET)
 
 
 actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
@@ -527,8 +569,26 @@ def on_behalf_of(caller: Actor | None) -> Iterator[None]:
         actor.reset(before)
 
 
-async def _unverified(token: str) -> Identity:
+class TokenRecipient(NamedTuple):
+    """The call with which a token has arrived."""
+
+    sender: str
+    """The ID of the calling node, taken from the connection."""
+    endpoint: str
+
+    def accepts(self, identity: Identity) -> bool:
+        """Return whether a valid token is meant for this call."""
+        if identity.holder:
+            return identity.holder == self.sender
+        return not identity.audience or self.endpoint.rpartition(".")[0] in identity.audience
+
+
+async def _unverified(token: str, recipient: TokenRecipient | None) -> Identity:
     raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
+
+
+async def _unbound(token: str, timeout: float) -> str:
+    return token
 
 
 async def _already_loaded(timeout: float) -> None:
@@ -558,7 +618,9 @@ class Authorizer:
         self.learn: Callable[[float], Awaitable[None]] = _already_loaded
         """Fetches the latest policy within a timeout, or raises `NoQuorumError`."""
         self.own: Identity | None = None
-        """This service's own account, if it has one."""
+        """This service's own account, if it has one. Only trusted nodes ever see its token."""
+        self.call_token = ""
+        """The copy of that token that calls carry, which is bound to this node."""
         self.has_enabled_enforcement = False
         """Whether this trusted process turned enforcement on, which mustn't lock it out."""
         self.has_account = False
@@ -571,17 +633,19 @@ class Authorizer:
         self.token_error = ""
         """Why the last attempt to obtain the account's token failed, if it did."""
         self.known: Callable[[str], Identity | None] = lambda token: None
-        """Looks up a token that has already been verified."""
-        self.verify: Callable[[str], Awaitable[Identity]] = _unverified
+        """Looks up a token that has already been verified, wherever it is meant to go."""
+        self.verify: Callable[[str, TokenRecipient | None], Awaitable[Identity]] = _unverified
         """Verifies a token and returns its identity."""
+        self.bind: Callable[[str, float], Coroutine[Any, Any, str]] = _unbound
+        """Returns a copy of a token that an untrusted callee can't reuse, within a timeout."""
         self.guards_data = False
         """Whether any rule covers a data operation. Features check this first as a fast path."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks to run whenever the rules or the mode change."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""
-        self.admitted: dict[tuple[str, str, str], Identity] = {}
-        """Recent calls that the current policy allows, by endpoint, source and token.
+        self.admitted: dict[tuple[str, str, str, str], Identity] = {}
+        """Recent calls that the current policy allows, by endpoint, sender, source and token.
 
         An entry is valid only while `known` returns the same object for the token.
         """
@@ -720,6 +784,14 @@ class Authorizer:
             return False
         return True
 
+    def require_any(self, operation: str) -> None:
+        """Raise `UnauthorizedError` unless the current actor may use an operation on some name."""
+        who = actor.get() or Actor(self.own, self.source)
+        # A `*` in a rule also matches itself, so each pattern is one of the names that it allows.
+        names = self.policy.allowed_names(operation, who.source)
+        if not any(self.may_see(operation, name) for name in names):
+            self.require(operation, "*")
+
     def may_see(self, operation: str, name: str) -> bool:
         """Like `allows`, but for filtering state that nobody asked for, so nothing is recorded."""
         who = actor.get() or Actor(self.own, self.source)
@@ -758,12 +830,18 @@ class Authorizer:
         self._observe(AccessDenied(resource, "", source, reason, is_enforced))
         return not is_enforced
 
-    async def identify(self, token: str) -> tuple[Identity | None, str]:
-        """Authenticate a token. Return its identity, or None and the reason it is invalid."""
+    async def identify(
+        self, token: str, recipient: TokenRecipient | None = None
+    ) -> tuple[Identity | None, str]:
+        """Authenticate a token. Return its identity, or None and the reason it is invalid.
+
+        Args:
+            recipient: The call that carried the token. Without one, a bound token is invalid.
+        """
         if not token:
             return None, ""
         try:
-            return await self.verify(token), ""
+            return await self.verify(token, recipient), ""
         except (UnauthorizedError, ImportError) as error:
             return None, str(error)
 
@@ -775,6 +853,7 @@ class Authorizer:
         *,
         scope: str | None,
         public: bool,
+        sender: str = "",
         in_node: Callable[[Any], Awaitable[Any]] = lambda coroutine: coroutine,
     ) -> Identity | None:
         """Authenticate and authorize an incoming call, and return the caller's identity.
@@ -782,6 +861,7 @@ class Authorizer:
         Args:
             source: The calling service.
             scope, public: As declared by the endpoint.
+            sender: The ID of the calling node.
             in_node: `Scheduler.in_node`, if this method is called outside the node's thread.
 
         Raises:
@@ -792,9 +872,11 @@ class Authorizer:
         if self.is_known and (wait_for_token := self.wait_for_token):
             # The handler would otherwise access data as an unauthenticated service.
             await in_node(wait_for_token(POLICY_LOAD_TIMEOUT))
-        identity, token_error = self.known(token), ""
-        if identity is None and token:
-            identity, token_error = await in_node(self.identify(token))
+        recipient = TokenRecipient(sender, endpoint)
+        identity = self.known(token)
+        token_error = ""
+        if token and (identity is None or not recipient.accepts(identity)):
+            identity, token_error = await in_node(self.identify(token, recipient))
         admitted, is_known = self.admitted, self.is_known
         is_allowed = self.check(
             endpoint, source, identity, scope=scope, public=public, token_error=token_error
@@ -802,7 +884,7 @@ class Authorizer:
         if is_allowed and is_known and identity is not None:
             if len(admitted) >= limits.DECISIONS_MAX:
                 admitted.clear()
-            admitted[endpoint, source, token] = identity
+            admitted[endpoint, sender, source, token] = identity
         return identity
 
     def check(
@@ -897,14 +979,13 @@ class Authorizer:
 
     def token_for(self, service: str) -> str:
         """Return the token to send with a call to `service`, or an empty string."""
-        user = _acting.get()
-        identity = None if user is None else user._identity
-        if identity is None:
-            # Admin operations, and background tasks that outlive a user request, must not inherit
-            # the service account's privileges.
-            identity = self.own if user is None and actor.get() is None else None
-        elif identity.audience and service not in identity.audience:
-            # Users control their token's audience, so falling back to the service's token here
-            # would allow privilege escalation.
+        if acts_for_itself():
+            return "" if self.own is None else self.call_token
+        # If the user's token can't be forwarded, the call carries none. Falling back to the
+        # service's token would allow privilege escalation, because users control their audience.
+        identity = current_identity()
+        if identity is None or identity.holder:
             return ""
-        return "" if identity is None else identity.token
+        if identity.audience and service not in identity.audience:
+            return ""
+        return identity.token

@@ -138,6 +138,10 @@ class Accounts(Handle):
     ) -> str:
         """Create an account and return its secret. The cluster stores only the secret's hash.
 
+        Where scopes are checked, signing up a user needs `microos:account:signup` and each of the
+        scopes that the user receives. An account that isn't a user, or that has metadata, redirect
+        URIs, login scopes or a `microos:` scope, needs `microos:admin`.
+
         Args:
             name: A unique, case-insensitive name of up to 255 letters, digits and `._-@`.
             secret: The password or client secret, which is random by default. An empty string
@@ -155,12 +159,13 @@ class Accounts(Handle):
 
         Raises:
             ConflictError: If the name is taken (`exists`).
+            UnauthorizedError: If this process's account lacks one of those scopes.
             RejectedError: If the secret is easy to guess (`weak_password`).
             ValueError: If an argument is invalid, which includes such a secret.
         """
-        self._access.require_scope("account.create", ADMIN)
         account = StoredAccount(require_name(name), is_user=user)
         account = with_properties(account, scopes, login_scopes, redirects, metadata)
+        self._machine.authorize_creation(account, self._access)
         chosen = passwords.GeneratedSecret(self._driver.new_secret()) if secret is None else secret
         account = await self._with_secret(account, chosen)
         await self._log.submit(CreateAccount(self._log.audit_context(), account), timeout)
@@ -249,8 +254,9 @@ class Accounts(Handle):
             secret: The password or client secret to check.
             address: The IP address of the client that sent the secret, or any other string that
                 identifies it. After ten failed attempts on an account, a client is limited to one
-                attempt every ten seconds. All calls without an address count as one client, so pass
-                it on a login page, or a stranger's guesses will delay the real user too.
+                attempt every ten seconds. By default, it is the address of the current web
+                request's client, taking `http.trusted_proxies` into account. Outside a web request,
+                all calls without an address count as one client.
             user: True to accept only a user's account, or false to accept only the others. By
                 default, any account is accepted.
 
@@ -259,6 +265,7 @@ class Accounts(Handle):
             OverloadedError: If there have been too many failed attempts (`rate_limit`).
         """
         require_str("name", name)
+        address = self._driver.secrets.client_address(address)
         return await self._authenticate.run(
             AccountCredentials(name, secret, address, user), TIMEOUT
         )

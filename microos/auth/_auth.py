@@ -10,8 +10,8 @@ that joined with a token hold no secrets, and relay what needs one to a member
 (`_cluster/consensus/relay.py`).
 
 If a service is configured with a service account (`auth.client_id`), its token is renewed
-automatically and attached to outgoing calls. Calls made on behalf of a user carry the user's token
-instead.
+automatically, and outgoing calls carry a copy that only this node can use. Calls made on behalf of
+a user carry the user's token instead.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Auth(Handle):
             audience: The services that may accept the token; any service by default.
             ttl: Seconds until the token expires, from 1 to 3600; `auth.token_ttl` by default.
             address: The client's IP address, for rate limiting as in `accounts.authenticate`. By
-                default, all attempts on an account share one limit.
+                default, that of the current web request.
             user: The acceptable kind of account, as in `accounts.authenticate`; any by default.
             issuer: The authorization server URL to use as the token's `iss` claim; `issuer()` by
                 default. Every node accepts the token regardless of this value.
@@ -121,7 +121,7 @@ class Auth(Handle):
         if ttl is not None and not ttl >= 1.0:
             raise ValueError(f"ttl must be at least 1 s, got {ttl!r}")
         request = IssueRequest(
-            AccountCredentials(name, secret, address, user),
+            AccountCredentials(name, secret, self._secrets.client_address(address), user),
             None if scopes is None else tuple(scopes),
             self._kernel.settings.auth.token_ttl if ttl is None else ttl,
             tuple(audience),
@@ -153,15 +153,17 @@ class Auth(Handle):
         """Return a token's identity, or None if the token is invalid (RFC 7662).
 
         Unlike `verify`, this method accepts a token that is meant for other services, so don't use
-        it to authenticate a request.
+        it to authenticate a request. A token that is bound to a node counts as invalid.
 
         Args:
             token: The encoded JWT, without a `Bearer` prefix.
         """
         try:
-            return await self._issuer.inspect(token)
+            identity = await self._issuer.inspect(token)
         except UnauthorizedError:
             return None
+        # `revoke` relies on this too, or a callee could revoke the token of its caller.
+        return None if identity.holder else identity
 
     async def revoke(
         self,
@@ -191,6 +193,7 @@ class Auth(Handle):
             RejectedError: If the token comes from the external provider (`oidc.issuer`).
         """
         require_seconds("timeout", timeout)
+        address = self._secrets.client_address(address)
         credentials = None if client is None else AccountCredentials(client, secret, address, False)
         await self._revoke.run(RevokeRequest(token, credentials), timeout)
 
@@ -231,6 +234,9 @@ class Auth(Handle):
 
     async def token(self, *, timeout: float = TIMEOUT) -> str:
         """Return the access token of this node's service account (`auth.client_id`).
+
+        This is a bearer token with the account's scopes, for use with the HTTP API. Calls never
+        reveal it. For any other recipient, `issue` a token with an `audience` instead.
 
         Args:
             timeout: Seconds to wait if there is no valid token yet. Defaults to 5.

@@ -49,6 +49,8 @@ class AuthDriver(Handle):
         access.known, access.verify = self.issuer.tokens.cached_identity, self.issuer.verify
         if kernel.settings.oidc.issuer:
             self._trust_provider()
+        if kernel.registered is not None:  # Only a cluster with join tokens has untrusted callees.
+            access.bind = self.issuer.bind
         access.learn = self._sync_policy
         # Authorization rules can't be enforced without a cluster secret.
         is_encrypted = kernel.keyring is not None or kernel.local.is_untrusted
@@ -96,7 +98,7 @@ class AuthDriver(Handle):
 
     def _on_event(self, event: object) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""
-        self.issuer.tokens.changed()
+        self.issuer.changed()
         self._access.replace(self.log.machine.rules.values(), self.log.machine.mode)
         self._has_changed.set()
         self._drop_invalid_tokens()

@@ -15,6 +15,10 @@ limit per account would let anyone lock its user out, so an account whose bucket
 grants each network one wrong password every ten minutes. Unknown account names are treated like
 real ones, so that the limits don't reveal which accounts exist.
 
+Attempts without an address may come from any of an application's users, so one of them must not be
+able to use up the attempts of all. Once their client bucket is full, they too get one wrong
+password per account every ten minutes, which slows spraying without delaying any other account.
+
 Invariant: a bucket is only deleted after it has drained, so an attacker can't flush the tables.
 They are bounded nonetheless, because every entry costs an Argon2 hash and drains within ten
 minutes.
@@ -55,6 +59,8 @@ With a factor of 1, a single stranger could lock everyone out of a login page on
 
 VIA = " via "
 """Separates an address from the ID of the untrusted machine that reported it."""
+
+UNKNOWN_CLIENT_HINT = " (pass the client's `address`, so that each client has a limit of its own)"
 
 FAMILIAR_MAX = 16
 """The number of familiar clients that are remembered per account."""
@@ -101,24 +107,29 @@ class GuessLimiter:
         client, network = _identify(address)
         wait = self._pairs.wait((name, client), now)
         if not self.is_familiar(name, address):
-            shared = min(self._accounts.wait(name, now), self._networks.wait((name, network), now))
-            wait = max(wait, shared, self._clients.wait(client, now))
-        _delay(wait)
+            network_wait = self._networks.wait((name, network), now)
+            account_wait = min(self._accounts.wait(name, now), network_wait)
+            client_wait = self._clients.wait(client, now)
+            if client is None:
+                client_wait = min(client_wait, network_wait)
+            wait = max(wait, account_wait, client_wait)
+        _delay(wait, UNKNOWN_CLIENT_HINT if client is None else "")
 
     def record_failure(self, name: str, address: str | None, now: float) -> None:
         client, network = _identify(address)
-        if self._accounts.wait(name, now):
+        is_unknown_and_limited = client is None and self._clients.wait(client, now)
+        if self._accounts.wait(name, now) or is_unknown_and_limited:
             self._networks.add((name, network), now)
         self._accounts.add(name, now)
         self._pairs.add((name, client), now)
-        # None stands for all of an application's users, whom one of them could otherwise lock out.
-        if client is not None:
-            self._clients.add(client, now)
+        self._clients.add(client, now)
 
     def is_familiar(self, name: str, address: str | None) -> bool:
         return _digest(_identify(address)[0]) in self._familiar.get(name, ())
 
     def record_success(self, name: str, address: str | None) -> None:
+        if address is None:
+            return  # The next attempt without an address may come from anyone.
         client = _digest(_identify(address)[0])
         others = [each for each in self._familiar.pop(name, ()) if each != client]
         self._familiar[name] = [client, *others][:FAMILIAR_MAX]
@@ -143,10 +154,10 @@ class MachineGuessLimiter:
         self._machines.add(machine, now)
 
 
-def _delay(wait: float) -> None:
+def _delay(wait: float, hint: str = "") -> None:
     if wait > 0.0:
         raise OverloadedError(
-            f"too many failed login attempts; try again in {ceil(wait)} s",
+            f"too many failed login attempts; try again in {ceil(wait)} s{hint}",
             reason="rate_limit",
             retry_after=wait,
         )

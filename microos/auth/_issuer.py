@@ -17,16 +17,18 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
+from microos._base import limits
 from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.diagnostics import ClusterEstablished
 from microos._cluster.kernel import Kernel
-from microos._security.access import Identity
+from microos._security.access import Identity, TokenRecipient, current_client, on_behalf_of
 from microos._security.keyring import DecryptionError, Keyring
 from microos.auth import _tokens as tokens
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX
 from microos.auth._messages import (
     AddSigningKey,
+    BindRequest,
     ConfirmRequest,
     IssueRequest,
     SigningKey,
@@ -120,6 +122,11 @@ class TokenIssuer:
         self._confirm = RelayedOperation(
             kernel, "auth.confirm", ConfirmRequest, TokenStatus, self._status_of, idempotent=True
         )
+        self._bind = RelayedOperation(
+            kernel, "auth.bind", BindRequest, str, self._bind_here, idempotent=True
+        )
+        self._bound: dict[str, str] = {}
+        """The bound copies of the tokens that this node has recently forwarded."""
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
         self._had_leader = -inf
@@ -212,6 +219,43 @@ class TokenIssuer:
         )
         return Token(text, int(ttl), tuple(allowed))
 
+    async def bind_own(self, token: str) -> str:
+        """Return the copy of the service account's token that this node's calls carry."""
+        return await self._bind.run(BindRequest(token, is_own=True), TIMEOUT)
+
+    async def bind(self, token: str, timeout: float) -> str:
+        """Return a copy of someone else's token that only this node can use."""
+        cache = self._bound  # `changed` replaces it, which also discards a copy that is on its way.
+        bound = cache.get(token)
+        if bound is None:
+            with on_behalf_of(None):  # The copy is for this node, even if it is serving a client.
+                bound = await self._bind.run(BindRequest(token, is_own=False), timeout)
+            if len(cache) >= limits.DECISIONS_MAX:
+                cache.clear()
+            cache[token] = bound
+        return bound
+
+    def changed(self) -> None:
+        """Drop what is cached about tokens, after a change to the accounts, keys or revocations."""
+        self.tokens.changed()
+        self._bound = {}
+
+    async def _bind_here(self, request: BindRequest, timeout: float) -> str:
+        """Bind a token to the requesting node. Holding the token is sufficient."""
+        # Take the key first. A key that was created after the verification might otherwise revive a
+        # token whose own key has just been invalidated.
+        key = await self._signing_key()
+        identity = await self.verify(request.token)
+        if identity.audience:
+            raise tokens.invalid_token("misdirected", "a token with an audience cannot be bound")
+        # A callee uses its own account for the calls that a service causes, but never for a user's.
+        account = self._log.machine.accounts.get(identity.name)
+        is_service = request.is_own and account is not None and not account.is_user
+        holder = current_client() or self._kernel.node_id
+        return self.tokens.sign_bound(
+            identity, holder, is_service=is_service, key=key, keyring=self.keyring()
+        )
+
     def _require_fresh_replica(self) -> None:
         """Raise `NoQuorumError` if this node's replica of the accounts may be too stale."""
         now = self._clock.now()
@@ -290,12 +334,18 @@ class TokenIssuer:
 
     # Verification.
 
-    async def verify(self, token: str) -> Identity:
-        """Verify a token as `Auth.verify` does, and audit its rejection."""
+    async def verify(self, token: str, recipient: TokenRecipient | None = None) -> Identity:
+        """Verify a token as `Auth.verify` does, and audit its rejection.
+
+        Args:
+            recipient: The call that carried the token. Without one, a bound token is invalid.
+        """
         try:
             if self.provider is not None and self.provider.is_issuer_of(token):
                 return await self.provider.verify(token)
-            return await self._check(self.tokens.verify, token)
+            identity = await self._check(self.tokens.verify, token)
+            _require_meant_for(identity, recipient)
+            return identity
         except UnauthorizedError as error:
             self.rejections.record("reject token", str(error.facts.get("problem", "")), str(error))
             raise
@@ -342,3 +392,15 @@ class TokenIssuer:
                 raise
             return TokenStatus(revocation=str(error))
         return TokenStatus(tuple(sorted(identity.held)))
+
+
+def _require_meant_for(identity: Identity, recipient: TokenRecipient | None) -> None:
+    """Raise `UnauthorizedError` if a valid token has been presented in the wrong place."""
+    is_accepted = not identity.holder if recipient is None else recipient.accepts(identity)
+    if is_accepted:
+        return
+    if identity.holder:
+        reason = f"it is only valid for calls from the node {identity.holder}"
+    else:
+        reason = f"it is restricted to calls to {', '.join(sorted(identity.audience))}"
+    raise tokens.invalid_token("misdirected", reason)

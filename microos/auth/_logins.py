@@ -145,6 +145,7 @@ class Logins(Handle):
         """
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
+        address = self._driver.secrets.client_address(address)
         user = AccountCredentials(name, password, address, True, device)
         request = AuthorizeRequest(ClientRequest(client, redirect), user, tuple(scopes), challenge)
         return await self._authorize.run(request, timeout)
@@ -180,6 +181,7 @@ class Logins(Handle):
                 for this client (`invalid_grant`).
         """
         require_seconds("timeout", timeout)
+        address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, False)
         request = ExchangeRequest(credentials, code, redirect, verifier, issuer)
         return await self._exchange.run(request, timeout)
@@ -215,6 +217,7 @@ class Logins(Handle):
         """
         require_list("scopes", scopes)
         require_seconds("timeout", timeout)
+        address = self._driver.secrets.client_address(address)
         credentials = AccountCredentials(client, secret, address, False)
         subset = None if scopes is None else tuple(scopes)
         return await self._refresh.run(RefreshRequest(credentials, token, subset, issuer), timeout)

@@ -35,6 +35,7 @@ from microos._security.access import (
     ADMIN,
     ADMIN_READ,
     LEEWAY,
+    SIGN_UP,
     Authorizer,
     EnforcementMode,
     Rule,
@@ -66,6 +67,8 @@ from microos.auth._messages import (
     StoredLogin,
     UpdateAccount,
 )
+from microos.auth._names import normalize_name
+from microos.auth._passwords import is_own_hash
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -466,12 +469,38 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         operation = ADMIN_OPERATIONS.get(type(command))
         if operation is None:
             return super().authorize(command, access)
-        access.require_scope(operation, ADMIN)
+        if isinstance(command, CreateAccount):
+            self.authorize_creation(command.account, access)
+            _require_well_formed(command.account)
+        else:
+            access.require_scope(operation, ADMIN)
         client = actor.get()
         assert client is not None
         if command.audit_context.by not in (access.actor(), client.source):
             access.reject(operation, "its audit record names another author")
         return None
+
+    def authorize_creation(self, account: StoredAccount, access: Authorizer) -> None:
+        """Raise `UnauthorizedError` unless the current actor may create an account.
+
+        Whoever creates an account knows its secret, and so gains whatever the account has. Short of
+        `microos:admin`, it can therefore only pass on its own application scopes. It can't set
+        metadata either, because handlers trust those claims just as they trust scopes.
+        """
+        has_platform_scope = any(scope.lower().startswith("microos:") for scope in account.scopes)
+        has_extras = account.redirects or account.login_scopes or account.metadata
+        if not account.is_user or has_platform_scope or has_extras:
+            access.require_scope("account.create", ADMIN)
+            return
+        for scope in (SIGN_UP, *account.scopes):
+            access.require_scope("account.create", scope)
+        is_nearly_full = len(self.accounts) >= limits.SIGN_UP_ACCOUNTS_MAX
+        if is_nearly_full and not access.has_scope("account.create", ADMIN):
+            raise LimitError(
+                f"the cluster has {len(self.accounts)} accounts, and the remaining ones are "
+                "reserved for administrators to create; delete unused accounts",
+                reason="count",
+            )
 
     def view(self, access: Authorizer) -> _AuthState:
         who = actor.get()
@@ -533,6 +562,15 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         _check_order(login.ends for login in self.logins.values())
         _check_order(self.revoked.values())
         assert not self.logins.keys() & self.revoked.keys()
+
+
+def _require_well_formed(account: StoredAccount) -> None:
+    """Reject an account that an untrusted client has built without the library's checks."""
+    if account.name != normalize_name(account.name):
+        raise RejectedError(f"invalid account name {account.name!r}")
+    # A hash sets its own cost, so a made-up one could exhaust the member that verifies a login.
+    if account.secret and not is_own_hash(account.secret):
+        raise RejectedError(f"the secret of the account {account.name!r} has an unsupported hash")
 
 
 def _check_order(ends: Iterable[int]) -> None:

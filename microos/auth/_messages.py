@@ -296,6 +296,14 @@ class IssueRequest(msgspec.Struct, frozen=True, array_like=True):
     issuer: str = ""
 
 
+class BindRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for a copy of a token that only the requesting node can use."""
+
+    token: str
+    is_own: bool
+    """Whether the token is that of the node's service account."""
+
+
 class ConfirmRequest(msgspec.Struct, frozen=True, array_like=True):
     """Asks whether a token, whose signature the client has verified, has been revoked."""
 

@@ -3,6 +3,9 @@
 A background task renews the token before it expires, and replaces it immediately if it is
 invalidated by an account change or a revocation. Calls that are denied in the meantime are retried
 once the new token is available.
+
+Calls carry a copy of the token that is bound to this node, so that no callee can reuse it. The copy
+is obtained along with the token and serves for all callees, so a call never waits for it.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import msgspec
 import trio
 
 from microos._cluster.kernel import Kernel
-from microos._security.access import Identity, actor, has_user
+from microos._security.access import Identity, acts_for_itself
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._messages import AccountCredentials, IssueRequest
@@ -59,8 +62,8 @@ class ServiceToken:
         self._log = log
         self._issuer = issuer
         self._is_valid = trio.Event()
-        self._issued: deque[str] = deque(maxlen=4)
-        """The latest tokens, which requests that are in flight may still carry."""
+        self._issued: deque[str] = deque(maxlen=8)
+        """The latest tokens and their copies, which requests that are in flight may still carry."""
         self.has_tried = trio.Event()
         """Set after the first attempt to obtain the token."""
         self._must_renew = trio.Event()
@@ -73,9 +76,12 @@ class ServiceToken:
         while True:
             delay, self._must_renew = RETRY_DELAY, trio.Event()
             try:
-                own = self._access.own = await self._issue()
+                own, call_token = await self._issue()
+                # Other threads use the copy as soon as they see the account, so set the copy first.
+                self._access.call_token = call_token
+                self._access.own = own
                 self._access.token_error = ""
-                self._issued.append(own.token)
+                self._issued += (own.token, call_token)
                 if self._kernel.local.is_untrusted:
                     # What this client may read depends on its token.
                     with suppress(MicroosError):
@@ -100,7 +106,8 @@ class ServiceToken:
             with self._clock.timeout_at(self._clock.now() + timeout):
                 await self.has_tried.wait()
 
-    async def _issue(self) -> Identity:
+    async def _issue(self) -> tuple[Identity, str]:
+        """Return the identity of a new token, and the token's bound copy."""
         settings = self._settings
         # With a client key of its own, the renewal isn't delayed by anyone else's wrong guesses.
         credentials = AccountCredentials(
@@ -108,9 +115,10 @@ class ServiceToken:
         )
         request = IssueRequest(credentials, settings.scopes or None, settings.token_ttl)
         token = await self._issuer.request(request)
+        call_token = await self._issuer.bind_own(token.access_token)
         if self._kernel.local.is_untrusted:
             await self._log.catch_up()  # The member may just have created the signing key.
-        return await self._issuer.verify(token.access_token)
+        return await self._issuer.verify(token.access_token), call_token
 
     def revalidate(self) -> None:
         """Replace the token if it has been invalidated, or if its account has gained scopes."""
@@ -157,18 +165,25 @@ class ServiceToken:
         )
 
     async def renewed(self, rejected: str, deadline: float) -> str:
-        """Return the replacement for a rejected token, or an empty string on timeout."""
-        if has_user() or actor.get() is not None or rejected not in ("", *self._issued):
+        """Return a bound token to replace a rejected one, or an empty string on timeout."""
+        if not acts_for_itself() or rejected not in ("", *self._issued):
             return ""  # Users and admin operations must never gain the service's privileges.
         with self._clock.timeout_at(min(deadline, self._clock.now() + REPLACEMENT_WAIT)):
-            if self._access.own is not None and self._access.own.token == rejected:
+            if self._is_current(rejected):
                 await self._log.catch_up()  # The token may have just been revoked.
                 with suppress(MicroosError):
-                    await self._issuer.inspect(rejected)  # An untrusted client must ask a member.
+                    # An untrusted client must ask a member, about the token that it revalidates.
+                    if (own := self._access.own) is not None:
+                        await self._issuer.inspect(own.token)
                 self.revalidate()
             await self._is_valid.wait()
+        if self._access.own is None or self._is_current(rejected):
+            return ""
+        return self._access.call_token
+
+    def _is_current(self, token: str) -> bool:
         own = self._access.own
-        return "" if own is None or own.token == rejected else own.token
+        return own is not None and token in (own.token, self._access.call_token)
 
 
 def _describe_failure(account: str, reason: str) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
+from math import inf
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ import trio
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
+from microos._security.web_request import RequestSender, current_request, follow_django_requests
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
@@ -30,6 +32,9 @@ HASHES_MAX = 2
 
 ADDRESS_LENGTH = 100
 """The number of characters that count in an address that an untrusted client reports."""
+
+PROXY_WARNING_INTERVAL = 60.0
+"""Seconds between warnings about an untrusted proxy, because anyone can provoke them."""
 
 T = TypeVar("T")
 
@@ -48,6 +53,14 @@ class AuthenticationFailed(msgspec.Struct, frozen=True):
     """The client's IP address or other identifier, if it is known."""
 
 
+class LoginProxyUntrusted(msgspec.Struct, frozen=True):
+    """A login came through a proxy that isn't in `http.trusted_proxies`."""
+
+    _logged_as = ("warning", "untrusted_proxy")
+
+    address: str
+
+
 class SecretChecker:
     """Hashes new secrets and verifies existing ones, in worker threads."""
 
@@ -59,6 +72,21 @@ class SecretChecker:
         self._strength_checks = trio.CapacityLimiter(1)  # zxcvbn isn't thread-safe.
         self._guesses = GuessLimiter()
         self._relayed_guesses = MachineGuessLimiter()
+        self._warned_at = -inf
+        follow_django_requests()
+
+    def client_address(self, given: str | None) -> str | None:
+        """Return the address that the application gave, or else that of the current web request."""
+        request = current_request.get()
+        if given is not None or request is None:
+            return given
+        sender = RequestSender.of(request)
+        proxies = self._kernel.settings.http.trusted_proxies
+        now = self._clock.now()
+        if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
+            self._warned_at = now
+            self._kernel.telemetry.emit("auth", LoginProxyUntrusted(sender.peer))
+        return sender.client(proxies)
 
     async def hashed(self, name: str, secret: str) -> str:
         """Return the hash of a secret that was chosen for the account `name`.

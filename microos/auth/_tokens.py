@@ -1,7 +1,7 @@
 """Access tokens: signed JWTs that every node can verify locally (RFC 9068).
 
     header   {"alg": "ES256", "typ": "at+jwt", "kid": …}
-    claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster
+    claims   iss sub client_id scope aud iat exp jti, plus our own: sid rev meta cluster cnf
 
 `sid` identifies the login, and `rev` is the Raft log revision at which the token was issued. The
 cluster stores a minimum valid `rev` for each account, so a password change invalidates all older
@@ -10,6 +10,10 @@ tokens without the need for a revocation list.
 A token issued over HTTP uses the authorization server's URL as its `iss` claim (RFC 9068, §2.2).
 Unless `auth.issuer` is set, that URL differs from node to node, so the token also includes a
 `cluster` claim, which nodes verify instead of `iss`.
+
+A *bound* token is a copy of another one, with the same `jti`, `sid` and `rev`, so both are revoked
+together. Its `cnf` claim (RFC 7800) names the only node that may send it, much as RFC 8705 names a
+certificate. Its audience is `BOUND_AUDIENCE`, so verifiers that ignore `cnf` reject it too.
 
 joserfc verifies the tokens. They are signed without it, because it draws the ECDSA nonce from the
 operating system, whereas the simulator needs the deterministic one of RFC 6979.
@@ -29,7 +33,7 @@ import msgspec
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
-from microos._security.access import LEEWAY, Identity
+from microos._security.access import EXTERNAL_PREFIX, LEEWAY, Identity
 from microos._security.keyring import Keyring
 from microos.auth._machine import ACCESS_TOKEN_TTL_MAX, AuthMachine
 from microos.auth._messages import SigningKey, StoredAccount, TokenProblem, TokenStatus
@@ -40,6 +44,16 @@ TYPE = "at+jwt"
 
 CURVE_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """The order of the P-256 group (NIST SP 800-186, §3.2.1.3)."""
+
+
+BOUND_AUDIENCE = "urn:microos:call"
+
+
+class _Confirmation(msgspec.Struct, frozen=True):
+    """The `cnf` claim of a bound token. See `Identity.holder` and `Identity.is_service`."""
+
+    node: str = ""
+    service: bool = False
 
 
 class _TokenClaims(msgspec.Struct, frozen=True):
@@ -58,6 +72,7 @@ class _TokenClaims(msgspec.Struct, frozen=True):
     rev: int = 0
     meta: dict[str, str] = {}
     cluster: str = ""
+    cnf: _Confirmation = _Confirmation()
 
 
 class UnknownKeyError(UnauthorizedError):
@@ -215,8 +230,6 @@ class TokenCodec:
         issuer: str = "",
     ) -> str:
         """Return a new token. Its `iss` claim is `issuer`, which defaults to the cluster's name."""
-        if self._private[0] != key.id:
-            self._private = (key.id, _private_key(decrypt_key(key, keyring)))
         now, cluster = int(self._wall()), self._issuer()
         claims: dict[str, Any] = {
             "iss": issuer or cluster,
@@ -235,11 +248,43 @@ class TokenCodec:
             claims["sid"] = login
         if account.metadata:
             claims["meta"] = account.metadata
+        return self._sign(claims, key, keyring)
+
+    def sign_bound(
+        self,
+        identity: Identity,
+        holder: str,
+        *,
+        is_service: bool,
+        key: SigningKey,
+        keyring: Keyring,
+    ) -> str:
+        """Return a copy of a verified token that only the node `holder` can use."""
+        if identity.name.startswith(EXTERNAL_PREFIX):
+            claims = {
+                "iss": self._issuer(),
+                "sub": identity.name,
+                "client_id": identity.client,
+                "scope": " ".join(sorted(identity.scopes)),
+                "iat": int(self._wall()),
+                "jti": digest(identity.token)[:12].hex(),
+                "meta": identity.metadata,
+            }
+        else:
+            claims = claims_of(identity.token)
+        claims["exp"] = int(identity.expires)
+        claims["aud"] = BOUND_AUDIENCE
+        claims["cnf"] = _Confirmation(holder, is_service)
+        return self._sign(claims, key, keyring)
+
+    def _sign(self, claims: dict[str, Any], key: SigningKey, keyring: Keyring) -> str:
+        if self._private[0] != key.id:
+            self._private = (key.id, _private_key(decrypt_key(key, keyring)))
         header = {"alg": ALGORITHM, "typ": TYPE, "kid": key.id}
         token = _encode(header, claims, self._private[1])
         if len(token) > limits.TOKEN_BYTES:
             raise LimitError(
-                f"the token for {account.name!r} would be {len(token)} bytes, which exceeds the "
+                f"the token for {claims['sub']!r} would be {len(token)} bytes, which exceeds the "
                 f"limit of {limits.TOKEN_BYTES}; request fewer scopes, or remove metadata"
             )
         return token
@@ -252,7 +297,7 @@ class TokenCodec:
         return None
 
     def verify(self, token: str) -> Identity:
-        """Verify a token that was sent to this process, and return its identity.
+        """Verify a token that was sent to this process, by any node, and return its identity.
 
         This takes about 0.3 ms for a new token, and 5 µs to revalidate a known token after the
         cache has been invalidated.
@@ -301,11 +346,13 @@ class TokenCodec:
             claims.sub,
             frozenset(claims.scope.split()),
             claims.client_id,
-            frozenset() if issuer in audience else audience,
+            frozenset() if issuer in audience or claims.cnf.node else audience,
             min(claims.exp, key_expiry - LEEWAY),
             claims.meta,
             token,
             self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token),
+            claims.cnf.node,
+            claims.cnf.service,
         )
 
     def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:
@@ -373,6 +420,8 @@ class TokenCodec:
 
     def _held_scopes(self, claims: _TokenClaims) -> frozenset[str]:
         """Return all scopes of a token's account, or raise an error if the token was revoked."""
+        if claims.sub.startswith(EXTERNAL_PREFIX):  # A bound copy of the provider's token.
+            return frozenset(claims.scope.split())
         machine = self._machine
         kind = NewerTokenError if claims.rev > machine.revision else UnauthorizedError
         for name in dict.fromkeys([claims.sub, claims.client_id]):

@@ -17,7 +17,9 @@ releases is reassigned immediately. Because such a consumer has stopped deliveri
 of its session isn't counted as a crash.
 
 A group belongs to the service that created it. Trusted nodes may share a group between services,
-but not if the creator or the joining consumer is an untrusted client.
+but not if the creator or the joining consumer is an untrusted client. Such a client can't keep a
+name from the service that the group is named after, and it holds a limited number of groups. They
+are deleted once the last machine that has consumed in them is revoked.
 
 Commits also carry the errors of failed attempts and the positions of new dead letters, so that an
 event leaves the list of failing events and enters that of dead letters in one step. An operator
@@ -38,7 +40,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.types import SessionId, pack_position
+from microos._base.types import SessionId, pack_position, registered_id
 from microos._security.access import ADMIN_READ, Authorizer, actor, current_client
 from microos._security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, LimitError, UnauthorizedError
@@ -52,7 +54,7 @@ from microos.event._topic import (
     require_read,
 )
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import TypedMachine
+from microos.raft.machine import AdmissionChange, TypedMachine
 
 NUMBER = 4
 
@@ -143,6 +145,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The consumer's node ID if it is an untrusted client, whose view must include the group."""
     since: _Time = 0.0
     """The Unix time at which a new group starts in an `EventBroker`."""
+    time: _Time = 0.0
+    """The current Unix time according to the consumer, for the audit log."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -434,6 +438,11 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """Whether an untrusted client created the group, and so chose its first offsets."""
     since: float = 0.0
     """See `JoinGroup`."""
+    holders: tuple[str, ...] = ()
+    """The untrusted machines that have consumed in a group that `is_untrusted`.
+
+    An empty string stands for the trusted nodes that have done so, which keep the group for good.
+    """
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -486,6 +495,10 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot = AuditSnapshot()
 
 
+def _is_named_after(group: str, service: str) -> bool:
+    return group == service or group.startswith(f"{service}.")
+
+
 class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
     """The replicated state machine that tracks all consumer groups."""
 
@@ -501,6 +514,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Apply one command from an open session. Cost: O(consumers in the group)."""
         match command:
             case JoinGroup():
+                self._reclaim_name(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
                 return GroupCommandApplied(is_new)
@@ -524,8 +538,11 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         return GroupCommandApplied()
 
     def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
+        machine_id = registered_id(body.client_id) if body.client_id else ""
         group = self.groups.get(body.group)
         if group is None:
+            if machine_id:
+                self._check_client_quota(body, machine_id)
             if len(self.groups) >= limits.EVENT_GROUPS_MAX:
                 raise LimitError(
                     f"cannot create consumer group {body.group!r}: the limit of "
@@ -569,8 +586,49 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             )
         if group.consumer(consumer) is None:
             group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
+        if group.is_untrusted and machine_id not in group.holders:
+            group.holders += (machine_id,)
         group.patterns = body.patterns
         self._rebalance(body.group, events)
+
+    def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
+        """Delete a group that an untrusted client has named after the service that now joins it."""
+        group = self.groups.get(body.group)
+        if group is None or not group.is_untrusted:
+            return
+        if _is_named_after(body.group, group.service):
+            return
+        if _is_named_after(body.group, body.service):
+            self._drop(body.group, events)
+            revision = pack_position(stamp.epoch, stamp.index)
+            details = f"from the service {group.service}"
+            self.audit.append(
+                AuditRecord(
+                    body.time,
+                    body.service,
+                    body.node,
+                    "reclaim group",
+                    body.group,
+                    details,
+                    revision,
+                )
+            )
+
+    def _check_client_quota(self, body: JoinGroup, machine_id: str) -> None:
+        """Raise `LimitError` if an untrusted client may not create another group."""
+        # The service counts too, because a client without a data directory is a new machine each
+        # time that it starts.
+        held = sum(
+            group.is_untrusted and (machine_id in group.holders or group.service == body.service)
+            for group in self.groups.values()
+        )
+        if held >= limits.CLIENT_GROUPS_MAX:
+            raise LimitError(
+                f"cannot create consumer group {body.group!r}: an untrusted client and its service "
+                f"may hold at most {limits.CLIENT_GROUPS_MAX} groups; delete unused groups with "
+                "`microos event delete-group`",
+                reason="count",
+            )
 
     def _commit_offsets(
         self, consumer: ConsumerId, body: CommitOffsets, events: list[object]
@@ -686,6 +744,25 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             )
         self.groups.pop(name, None)
         self.failures.pop(name, None)
+
+    def _drop(self, name: str, events: list[object]) -> None:
+        """Delete a group even if it has consumers, which then notice that they must rejoin."""
+        del self.groups[name]
+        del self.failures[name]
+        events.append(GroupChanged(name))
+
+    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
+        """Delete the groups that only revoked machines hold. Cost: O(groups + holders)."""
+        events: list[object] = []
+        for name, group in list(self.groups.items()):
+            was_revoked = not change.revoked.isdisjoint(group.holders)
+            holders = tuple(each for each in group.holders if not each or each in change.admitted)
+            if was_revoked and not holders:
+                self._drop(name, events)
+            elif holders != group.holders:
+                group.holders = holders
+                events.append(GroupChanged(name))
+        return tuple(events)
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp

@@ -478,6 +478,7 @@ class GroupConsumer:
             service,
             client_id,
             self._clock.wall() if start == "latest" else 0.0,
+            self._clock.wall(),
         )
         joined = await self._submit(session, join)
         group = self._groups.machine.groups.get(name)
@@ -572,6 +573,10 @@ class GroupConsumer:
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
         owned = self._groups.machine.owned(self.declared.group, (session.id, self._number))
+        group = self._groups.machine.groups.get(self.declared.group)
+        is_evicted = group is None or group.consumer((session.id, self._number)) is None
+        if is_evicted and not self._has_stalled:
+            self._leave_denied()  # Another service has reclaimed the group's name.
         failures = self._groups.machine.failures.get(self.declared.group)
         self._interventions = {} if failures is None else failures.interventions
         must_leave = self._must_leave

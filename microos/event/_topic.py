@@ -133,8 +133,7 @@ def require_read(access: Authorizer, patterns: Sequence[str]) -> None:
     authorized individually.
     """
     for pattern in patterns:
-        is_platform = pattern.startswith(PLATFORM_PREFIX) and not pattern.startswith(TASK_PREFIX)
-        if "*" not in pattern or is_platform:
+        if "*" not in pattern or _is_platform_pattern(pattern):
             _require_read(access, pattern)
 
 
@@ -179,10 +178,18 @@ def _runs_task(access: Authorizer, task: str) -> bool:
 
 
 def require_joinable(access: Authorizer, group: str, patterns: Sequence[str], service: str) -> None:
-    """Deny an untrusted client the consumer group of another service's task."""
-    task = _task_of(group)
-    if task and (task.rpartition(".")[0], *patterns) != (service, group):
-        access.reject(f"consumer group {group!r}", "it is reserved for the workers of that task")
+    """Deny an untrusted client another service's task, and any group if it may read no topic."""
+    resource = f"consumer group {group!r}"
+    if task := _task_of(group):
+        if (task.rpartition(".")[0], *patterns) != (service, group):
+            access.reject(resource, "it is reserved for the workers of that task")
+    elif not any(map(_is_platform_pattern, patterns)):
+        # `require_read` accepts wildcards and the service's own tasks from anyone.
+        access.require_any("event.read")
+
+
+def _is_platform_pattern(pattern: str) -> bool:
+    return pattern.startswith(PLATFORM_PREFIX) and not pattern.startswith(TASK_PREFIX)
 
 
 def _require_read(access: Authorizer, topic: str) -> None:

@@ -45,6 +45,7 @@ from microos._base.limits import KIB, MIB
 from microos._base.networks import client_of
 from microos._node.node import Node
 from microos._portal.proxy import handle_of
+from microos._security.web_request import peer_of
 from microos._telemetry.span_recorder import current_span, internal_work
 from microos.errors import (
     LimitError,
@@ -55,7 +56,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.http import _oauth as oauth
-from microos.http._clients import forwarded_scope, hide_error, peer_of
+from microos.http._clients import forwarded_scope, hide_error
 from microos.http._endpoint import (
     READ_TIMEOUT,
     ApiRequest,

@@ -27,6 +27,7 @@ import msgspec
 
 from microos import blocking
 from microos._security.access import Identity, _acting, acting_as
+from microos._security.web_request import current_request, serving_request
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError
 from microos.trace._web import AsgiApp, Message, Receive, Send, WsgiApp, hide_from_server
 
@@ -214,7 +215,7 @@ class AsgiAuthMiddleware:
             await send({"type": "http.response.start", "status": status, "headers": headers})
             await send({"type": "http.response.body", "body": _body(error)})
             return
-        with acting_as(identity):
+        with acting_as(identity), serving_request(scope):
             await self._app(scope, *hide_from_server(_acting, receive, send))
 
 
@@ -256,6 +257,7 @@ class WsgiAuthMiddleware:
         # on the same thread.
         context, acting = copy_context(), acting_as(identity)
         context.run(acting.__enter__)
+        context.run(current_request.set, environment)
         try:
             return _WsgiResponseBody(
                 context.run(self._app, environment, start_response), context, acting

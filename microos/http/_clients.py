@@ -1,22 +1,15 @@
-"""Identifies the clients of unauthenticated endpoints, and limits what those clients can learn.
-
-    client ──▶ proxy ──▶ proxy ──▶ node            X-Forwarded-For: forged, client, first proxy
-
-Each proxy appends its peer's address to `X-Forwarded-For`, and everything to the left of that may
-be forged. The client is therefore the rightmost address that isn't in `http.trusted_proxies`.
-"""
+"""Identifies the clients of unauthenticated endpoints, and limits what those clients can learn."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_network
 from math import inf
 from typing import Any
 
 import msgspec
 
-from microos._base.networks import parse_ip
+from microos._security.web_request import RequestSender, is_trusted_proxy
 from microos._telemetry.log_record import record_of, safe_str
 from microos.log._output import log_node_event
 
@@ -56,45 +49,13 @@ def hide_error(error: Exception) -> str:
     return "the node cannot handle this request at the moment; its log says why"
 
 
-def peer_of(scope: Mapping[str, Any]) -> str:
-    """Return the address that the ASGI server reports for a request's sender."""
-    client, server = scope.get("client"), scope.get("server")
-    if client and client[0]:
-        return str(client[0])
-    # A TCP client can hide its address by resetting the connection early, which mustn't make it a
-    # local proxy.
-    return "unknown" if server and server[1] is not None else "127.0.0.1"
-
-
 def forwarded_scope(scope: Mapping[str, Any], trusted_proxies: Sequence[str]) -> dict[str, Any]:
-    """Return an ASGI scope with the client and scheme that the trusted proxies report.
-
-    The ASGI server may already have replaced the peer with an address from the header, as uvicorn
-    does for proxies on loopback. That address is then the client, unless it is a trusted proxy too.
-    """
-    networks = [ip_network(proxy) for proxy in trusted_proxies]
-
-    def is_trusted(host: str) -> bool:
-        address = parse_ip(host)
-        return address is not None and any(address in network for network in networks)
-
-    def values(header: bytes) -> list[str]:
-        joined = b",".join(value for name, value in scope["headers"] if name == header)
-        return [value.strip() for value in joined.decode("latin-1").split(",")]
-
-    client = peer_of(scope)
-    hops = [_without_port(hop) for hop in values(b"x-forwarded-for")]
-    if not is_trusted(client):
-        if client not in hops:
-            log_sparingly(ForwardingIgnored(client))
+    """Return an ASGI scope with the client and scheme that the trusted proxies report."""
+    sender = RequestSender.of(scope)
+    if sender.is_unknown_proxy(trusted_proxies):
+        log_sparingly(ForwardingIgnored(sender.peer))
+    if not is_trusted_proxy(sender.peer, trusted_proxies):
         return dict(scope)
-    while hops and is_trusted(client) and parse_ip(hops[-1]):
-        client = hops.pop()
-    scheme = "https" if values(b"x-forwarded-proto")[0] == "https" else scope["scheme"]
-    return {**scope, "client": (client, 0), "scheme": scheme}
-
-
-def _without_port(hop: str) -> str:
-    if hop.startswith("["):
-        return hop[1:].partition("]")[0]
-    return hop.partition(":")[0] if hop.count(":") == 1 else hop
+    protocols = b",".join(value for name, value in scope["headers"] if name == b"x-forwarded-proto")
+    scheme = "https" if protocols.partition(b",")[0].strip() == b"https" else scope["scheme"]
+    return {**scope, "client": (sender.client(trusted_proxies), 0), "scheme": scheme}

@@ -33,7 +33,7 @@ from microos.raft.entry import (
     decode_command,
     decode_configuration,
 )
-from microos.raft.machine import SessionEvent, StateMachine, rejected
+from microos.raft.machine import AdmissionChange, SessionEvent, StateMachine, rejected
 from microos.raft.sessions import (
     CheckpointSession,
     CloseSession,
@@ -222,13 +222,22 @@ class CompositeMachine:
         outcome = machine.apply(SessionId(command.session), command.body, stamp)
         self.changed_at[command.machine] = stamp.index
         events.extend((command.machine, event) for event in outcome.events)
-        if outcome.revoked:
-            infos = self._sessions.infos.items()
-            ended = tuple(
-                id for id, info in infos if registered_id(info.node_id) in outcome.revoked
-            )
-            self._system(ExpireSessions(ended), stamp, events)
+        if outcome.machines is not None:
+            self._release_revoked(outcome.machines, stamp, events)
         return outcome.result
+
+    def _release_revoked(
+        self, change: AdmissionChange, stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> None:
+        """End the sessions of revoked machines, and then release whatever else they hold."""
+        infos = self._sessions.infos.items()
+        ended = tuple(id for id, info in infos if registered_id(info.node_id) in change.revoked)
+        if ended:
+            self._system(ExpireSessions(ended), stamp, events)
+        for number, machine in self._machines.items():
+            for event in machine.on_admission_changed(change):
+                self.changed_at[number] = stamp.index
+                events.append((number, event))
 
     def _system(
         self, body: SystemCommand, stamp: CommandStamp, events: list[tuple[int, object]]

@@ -58,6 +58,13 @@ class SessionEvent:
         return session == self.session
 
 
+class AdmissionChange(msgspec.Struct, frozen=True):
+    """The machines of a cluster with join tokens. One that has left for good is in neither set."""
+
+    admitted: frozenset[NodeId]
+    revoked: frozenset[NodeId]
+
+
 class CommandOutcome(msgspec.Struct, frozen=True):
     """The result of a command and the events it emitted."""
 
@@ -65,8 +72,8 @@ class CommandOutcome(msgspec.Struct, frozen=True):
     """The encoded result or `CommandRejected`, which is cached for retries."""
     events: tuple[object, ...] = ()
     """Events for local listeners. They are delivered in log order and never persisted."""
-    revoked: tuple[NodeId, ...] = ()
-    """Nodes that this command revokes. Their sessions are ended."""
+    machines: AdmissionChange | None = None
+    """Set if the command has changed the admitted machines. Revoked ones lose what they hold."""
 
 
 class StateMachine(Protocol):
@@ -87,6 +94,9 @@ class StateMachine(Protocol):
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
         """Release the resources held by the ended sessions, and return the resulting events."""
+
+    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
+        """Release what revoked machines hold beyond their sessions, and return the events."""
 
     def snapshot(self) -> bytes:
         """Serialize the current state. Equal states must produce identical bytes."""
@@ -198,6 +208,9 @@ class TypedMachine(ABC, Generic[C, R, S]):
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp
     ) -> tuple[object, ...]:
         return ()  # Most state machines hold no per-session state.
+
+    def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
+        return ()
 
     def snapshot(self) -> bytes:
         return encode(self.dump())

@@ -28,7 +28,7 @@ from microos._base.handle import Executor, run_inline
 from microos._base.types import RandomSource
 from microos._cluster.calls.driver import CallDriver
 from microos._cluster.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
-from microos._security.access import Authorizer, actor
+from microos._security.access import Authorizer, actor, acts_for_operator
 from microos._telemetry.durations import FAILED, SpanDurations, outcome_of
 from microos._telemetry.log_record import safe_str
 from microos._telemetry.span import CANCELLED
@@ -154,6 +154,11 @@ class CallDispatcher:
         endpoint.in_progress += 1
         failure: BaseException | None = None
         try:
+            if call._token and acts_for_operator():
+                # The callee isn't known yet, and retries and hedges may each choose another one.
+                binding = self._access.bind(call._token, deadline - now)
+                call._bound_token = await self._scheduler.in_node(binding)
+                now = self._scheduler.now()
             if self.has_middleware:
                 with span._as_current():
                     result = await self._run_middleware(call)
@@ -334,7 +339,7 @@ class CallDispatcher:
                     else call.metadata or None,
                     flags=call._flags,
                     span=span._encode_context(number),
-                    token=call._token,
+                    token=call._token and call._token_for(attempt.node_id),
                     streams=streams,
                     fail_if_peer_dead=(
                         partial(_can_fail_over, call, endpoint, retry_state) if streams else False

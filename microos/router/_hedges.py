@@ -51,7 +51,7 @@ def post_request(
         metadata=call._sent_metadata,
         flags=call._flags,
         span=call.span._encode_context(call.attempt),
-        token=call._token,
+        token=call._token and call._token_for(to.node_id),
         gather=True,
     )
 

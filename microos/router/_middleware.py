@@ -31,6 +31,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
+from microos._base.types import NodeId, is_untrusted
 from microos._cluster.calls.incoming import NO_METADATA
 from microos._cluster.calls.outgoing import CallerStreams
 from microos._telemetry.span_recorder import OpenSpan
@@ -135,6 +136,14 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The number of attempts so far that may have started a handler."""
     _routed: Any = None
     """The latest `RoutedAttempt`."""
+    _bound_token: str = ""
+    """What an untrusted callee receives instead of `_token`, if that grants admin operations."""
+
+    def _token_for(self, node_id: NodeId) -> str:
+        """Return the token to send to an instance."""
+        if self._bound_token and is_untrusted(node_id):
+            return self._bound_token
+        return self._token
 
     @property
     def keywords(self) -> dict[str, Any]:

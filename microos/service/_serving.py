@@ -47,7 +47,7 @@ from microos._cluster.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._cluster.calls.streams import ItemReceiver, ItemSender
 from microos._portal.activity import activity_context
 from microos._portal.proxy import Adapter, SameLoopAdapter
-from microos._security.access import LEEWAY, Authorizer, Identity
+from microos._security.access import LEEWAY, Authorizer, Identity, TokenRecipient
 from microos._telemetry.log_record import describe_error, safe_excerpt
 from microos.errors import (
     MicroosError,
@@ -404,7 +404,8 @@ def _bind(
                     return await run_in_steps(call, incoming)
                 access.streams[abort] = token = identity.token
                 # The node's thread may have revoked the token since the call was admitted.
-                if access.known(token) or (await clock.in_node(access.identify(token)))[0]:
+                verify = partial(access.identify, token, TokenRecipient(incoming.caller, name))
+                if access.known(token) or (await clock.in_node(verify()))[0]:
                     return await run_in_steps(call, incoming)
             finally:
                 del access.stream_checks[reauthorize]
@@ -415,7 +416,7 @@ def _bind(
         identity = None
         if token := incoming.token:
             # Fast path: the same caller was admitted before, and its token is still valid.
-            identity = access.admitted.get((name, incoming.source, token))
+            identity = access.admitted.get((name, incoming.caller, incoming.source, token))
             must_check = identity is None or access.known(token) is not identity
         else:
             must_check = needs_scope or access.mode != "off" or not access.is_known
@@ -426,6 +427,7 @@ def _bind(
                 token,
                 scope=endpoint.scope,
                 public=endpoint.public,
+                sender=incoming.caller,
                 in_node=clock.in_node,
             )
         if incoming.flags & COMMAND and incoming.source:

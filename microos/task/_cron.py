@@ -132,8 +132,9 @@ class _Ticker:
         verdict = await (self._commit(command) if tick is None else self._enqueue(command, tick))
         if verdict == "full":
             raise LimitError(
-                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, or the "
-                f"cluster already has {limits.SCHEDULES_MAX} schedules"
+                f"cannot run the schedule of {self._name}: `task.quota` is exhausted, the "
+                f"service already has {limits.SERVICE_SCHEDULES_MAX} schedules, or the cluster "
+                f"has {limits.SCHEDULES_MAX}"
             )
         if missed and verdict != "ignored":
             self._warn(missed, "no instance of the service could enqueue them in time")

@@ -410,6 +410,10 @@ class TaskMachine(TypedMachine[Command, TaskVerdicts, _TaskSnapshot]):
             }
             if len(self.schedules) >= limits.SCHEDULES_MAX:
                 return "full"
+            service = name.rpartition(".")[0]
+            held = sum(each.rpartition(".")[0] == service for each in self.schedules)
+            if held >= limits.SERVICE_SCHEDULES_MAX:
+                return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
         verdict: Verdict = "done"
         id = run.id if run else ""

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from http import HTTPMethod
 from typing import Any
 
+from microos._security.web_request import serving_request
 from microos._telemetry.durations import SERVER_ERROR
 from microos._telemetry.span_recorder import SERVER, OpenSpan, _current, span
 from microos._telemetry.trace_context import TRACE_HEADERS, select_trace_headers
@@ -148,7 +149,8 @@ class AsgiTracingMiddleware:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle a request inside a span."""
         if scope["type"] != "http":
-            await self._app(scope, receive, send)
+            with serving_request(scope) if scope["type"] == "websocket" else nullcontext():
+                await self._app(scope, receive, send)
             return
         parent = select_trace_headers(
             (name.decode("latin-1"), value.decode("latin-1")) for name, value in scope["headers"]
@@ -164,7 +166,10 @@ class AsgiTracingMiddleware:
         def get_route() -> str | None:
             return getattr(scope.get("route"), "path", None)
 
-        with _request_span(method, scope["path"], parent, get_route) as found:
+        with (
+            serving_request(scope),
+            _request_span(method, scope["path"], parent, get_route) as found,
+        ):
             await self._app(scope, receive, send_traced)
 
 
@@ -203,5 +208,8 @@ class WsgiTracingMiddleware:
             return start_response(status, *arguments)
 
         method, path = environment["REQUEST_METHOD"], environment["PATH_INFO"]
-        with _request_span(method, path, parent, lambda: route) as found:
+        with (
+            serving_request(environment),
+            _request_span(method, path, parent, lambda: route) as found,
+        ):
             return self._app(environment, start_traced)

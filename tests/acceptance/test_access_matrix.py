@@ -153,6 +153,11 @@ async def create_account(node: Node) -> None:
     await node.auth.accounts.delete("temporary")
 
 
+async def sign_up(node: Node) -> None:
+    await node.auth.accounts.create("temporary", user=True, scopes=["data"])
+    await node.auth.accounts.delete("temporary")
+
+
 async def add_rule(node: Node) -> None:
     rule = await node.auth.policy.allow("other.endpoint")
     await node.auth.policy.remove_rule(rule.number)
@@ -414,6 +419,7 @@ RESOURCES = [
         ],
         [
             create_account,
+            sign_up,
             lambda node: node.auth.rotate(),
         ],
         {
@@ -467,6 +473,14 @@ RAW_REQUESTS: list[Probe] = [
     lambda node: submit(
         node, GroupMachine, JoinGroup("own", 1, 0, node.name, (SECRET,), 0, "web", node.id)
     ),
+    lambda node: submit(
+        node, GroupMachine, JoinGroup("own", 1, 0, node.name, ("**",), 0, "web", node.id)
+    ),
+    lambda node: submit(
+        node,
+        GroupMachine,
+        JoinGroup("own", 1, 0, node.name, ("microos.task.web.own",), 0, "web", node.id),
+    ),
     lambda node: submit(node, GroupMachine, CommitOffsets("readers", 1, 0, ())),
     lambda node: submit(node, GroupMachine, DeleteGroup("readers")),
     lambda node: request(node, "microos.event.dead_letter", ["readers", SECRET, 1, 0, 1, ""]),
@@ -500,7 +514,10 @@ OPEN_ENDPOINTS = {
     """,
     "the request carries a credential": " ".join(
         f"microos.auth.{name}"
-        for name in "authenticate authorize client confirm exchange issue refresh revoke".split()  # noqa: SIM905
+        for name in (
+            *("authenticate", "authorize", "bind", "client", "confirm"),
+            *("exchange", "issue", "refresh", "revoke"),
+        )
     ),
     "the client reports about itself": """
         microos.auth.report microos.history.store microos.metrics.checkpoint microos.traces.keep
@@ -629,7 +646,9 @@ class Matrix:
         await policy.deny("shop.*", scope="no-data", priority=1)
         await policy.deny("microos.*", scope="no-admin", priority=1)
         for each in (node, holder):
-            each._kernel.access.own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
+            own = await self.identity("ann", [*PLATFORM_SCOPES, "data"])
+            each._kernel.access.call_token = await each._auth.issuer.bind_own(own.token)
+            each._kernel.access.own = own
         await policy.set_mode("enforce")
 
         for each in (node, holder, cluster[MEMBER]):
@@ -703,6 +722,8 @@ class Matrix:
     async def become(self, number: int, identity: Identity | None) -> Node:
         """Give a node a service account, and return the node."""
         node = self.cluster[number]
+        if identity is not None:
+            node._kernel.access.call_token = await node._auth.issuer.bind_own(identity.token)
         node._kernel.access.own = identity
         await self.cluster.sleep(TOKEN_MAX_AGE)
         await node._kernel.log.barrier(timeout=5.0)

@@ -81,7 +81,7 @@ def test_the_state_of_a_node_needs_no_token_even_without_a_quorum() -> None:
 
 
 def test_documents_of_other_commands_need_more_than_the_scope_of_config() -> None:
-    async def verify(token: str) -> Identity:
+    async def verify(token: str, recipient: object) -> Identity:
         return Identity("ann", frozenset(["microos:config:write"]))
 
     access = Authorizer("shop", lambda rejected: None)

@@ -124,8 +124,9 @@ async def test_calls_of_a_command_carry_the_token_of_its_account_and_never_that_
 ) -> None:
     access, sent = setup.node.access, []
     access.own = Identity("node", frozenset(), token="of the node")
+    access.call_token = "of the node, bound"
 
-    async def verify(token: str) -> Identity:
+    async def verify(token: str, recipient: object) -> Identity:
         return Identity("ann", frozenset(), token=token)
 
     async def publish(topic: str, message: Any) -> int:

@@ -148,6 +148,7 @@ def test_no_rule_keeps_an_administrator_from_changing_the_rules() -> None:
 def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
     access = Authorizer("shop", lambda _: None)
     access.own = Identity("shop", frozenset(), token="own")
+    access.call_token = "bound"
     ann = Identity("ann", frozenset(), audience=frozenset({"orders"}), token="ann")
 
     def tokens() -> list[str]:
@@ -161,7 +162,7 @@ def test_calls_carry_the_token_of_the_user_or_of_the_service() -> None:
         actor.set(Actor(ann))
         return of_handler()
 
-    assert tokens() == ["own", "own"]
+    assert tokens() == ["bound", "bound"]
     assert copy_context().run(of_handler) == ["ann", ""]
     assert copy_context().run(of_command) == ["ann", ""]
 

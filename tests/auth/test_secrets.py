@@ -138,8 +138,16 @@ def test_spraying_is_limited_but_spares_the_users_who_share_the_address() -> Non
     limiter.record_success("ann", "10.0.0.1")
 
     assert guess(limiter, ((f"user{n}", "10.0.0.1") for n in range(200))) == CLIENT_BURST
-    assert guess(limiter, ((f"user{n}", None) for n in range(200))) == 200
     limiter.check("ann", "10.0.0.1", 0)
+
+
+def test_spraying_without_an_address_is_slowed_but_spares_the_other_accounts() -> None:
+    limiter = GuessLimiter()
+    spray = [(f"user{n}", None) for n in range(200)]
+    for name, _ in spray:
+        limiter.record_success(name, None)
+
+    assert guess(limiter, spray * 10) == len(spray) + CLIENT_BURST
     limiter.check("bob", None, 0)
 
 

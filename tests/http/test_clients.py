@@ -9,6 +9,7 @@ from starlette.testclient import TestClient
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from microos import Settings, blocking
+from microos._security.web_request import peer_of
 from microos.auth import generate_secret
 from microos.auth._guesses import FAILURE_BURST
 from microos.errors import NoQuorumError, SettingsError
@@ -47,7 +48,7 @@ def test_the_client_is_the_last_address_before_the_trusted_proxies(
 def test_a_tcp_client_without_an_address_is_not_a_local_proxy() -> None:
     scope = {"server": ("10.0.0.5", 80), "headers": [(b"x-forwarded-for", b"192.0.2.1")]}
 
-    assert clients.peer_of(clients.forwarded_scope(scope, PROXIES)) == "unknown"
+    assert peer_of(clients.forwarded_scope(scope, PROXIES)) == "unknown"
 
 
 def test_a_proxy_must_be_an_address_or_a_network() -> None:

@@ -53,6 +53,9 @@ class Notebook:
     ) -> tuple[object, ...]:
         return tuple(("ended", session) for session in sessions)
 
+    def on_admission_changed(self, change: object) -> tuple[object, ...]:
+        return ()
+
     def snapshot(self) -> bytes:
         return encode(self.lines)
 

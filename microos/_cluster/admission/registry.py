@@ -29,7 +29,7 @@ from microos._security.access import AuditContext, Authorizer
 from microos._security.audit import AuditSnapshot, AuditTrail
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 from microos.raft.entry import CommandStamp
-from microos.raft.machine import CommandOutcome, TypedMachine
+from microos.raft.machine import AdmissionChange, CommandOutcome, TypedMachine
 
 NUMBER = 7
 
@@ -188,8 +188,9 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             return outcome
         # Terminate the sessions of revoked members, so that their pending commands can't create
         # join tokens.
-        revoked = tuple(node_id for node_id, member in self.members.items() if member.revoked)
-        return msgspec.structs.replace(outcome, revoked=revoked)
+        revoked = frozenset(node_id for node_id, member in self.members.items() if member.revoked)
+        change = AdmissionChange(frozenset(self.members) - revoked, revoked)
+        return msgspec.structs.replace(outcome, machines=change)
 
     def execute(
         self,
