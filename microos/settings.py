@@ -421,7 +421,7 @@ class AuthSettings(Section, frozen=True, kw_only=True):
 
     client_id: str = ""
     """The service account that this node authenticates as. If an account is set, outgoing calls
-    carry an access token, which is renewed automatically.
+    carry an access token that only this node can use, which is renewed automatically.
     """
 
     client_secret: _Password = ""
@@ -501,7 +501,7 @@ class OidcSettings(Section, frozen=True, kw_only=True):
 
 
 class HttpSettings(Section, frozen=True, kw_only=True):
-    """The HTTP application that `microos-node --http` and `microos.http.create_app` serve.
+    """How HTTP requests reach `microos-node --http`, `create_app` and your own login routes.
 
     Example:
         >>> settings = microos.Settings.lan(http={"trusted_proxies": ["10.0.1.0/24"]})

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from ipaddress import ip_network
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from microos._base.networks import parse_ip
 
@@ -27,6 +28,17 @@ HOPS_MAX = 32
 """The number of addresses at the end of `X-Forwarded-For` that are considered."""
 
 current_request: ContextVar[WebRequest | None] = ContextVar("microos_request", default=None)
+
+_django_scopes: WeakKeyDictionary[object, WebRequest] = WeakKeyDictionary()
+"""The scope of each request that Django is serving over ASGI, keyed by `_django_asgi_context`."""
+
+
+def current_sender() -> RequestSender | None:
+    """Return the sender of the web request that the running code serves, if there is one."""
+    request = current_request.get()
+    if request is None and (context := _django_asgi_context()) is not None:
+        request = _django_scopes.get(context)
+    return None if request is None else RequestSender.of(request)
 
 
 @contextmanager
@@ -50,7 +62,20 @@ def follow_django_requests() -> None:
 def _django_request_started(
     environ: WebRequest | None = None, scope: WebRequest | None = None, **details: object
 ) -> None:
-    current_request.set(environ or scope)
+    if environ is not None:
+        current_request.set(environ)
+    elif scope is not None and (context := _django_asgi_context()) is not None:
+        # Under ASGI, receivers run in a task of their own, whose variables the view never sees.
+        _django_scopes[context] = scope
+
+
+def _django_asgi_context() -> object | None:
+    """Return the `ThreadSensitiveContext` that Django enters for each ASGI request, if any."""
+    module = sys.modules.get("asgiref.sync")
+    if module is None:
+        return None
+    context: object | None = module.SyncToAsync.thread_sensitive_context.get(None)
+    return context
 
 
 def _django_request_finished(**details: object) -> None:

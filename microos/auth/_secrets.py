@@ -19,7 +19,7 @@ import trio
 from microos._base.types import registered_id
 from microos._cluster.kernel import Kernel
 from microos._security.access import ADMIN, actor
-from microos._security.web_request import RequestSender, current_request, follow_django_requests
+from microos._security.web_request import current_sender, follow_django_requests
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
@@ -77,10 +77,8 @@ class SecretChecker:
 
     def client_address(self, given: str | None) -> str | None:
         """Return the address that the application gave, or else that of the current web request."""
-        request = current_request.get()
-        if given is not None or request is None:
+        if given is not None or (sender := current_sender()) is None:
             return given
-        sender = RequestSender.of(request)
         proxies = self._kernel.settings.http.trusted_proxies
         now = self._clock.now()
         if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:

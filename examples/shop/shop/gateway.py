@@ -24,6 +24,7 @@ class Credentials(BaseModel):
 
 @app.post("/signup", status_code=201)
 async def sign_up(user: Credentials, node: NodeDep) -> None:
+    # Under an enforced policy, the gateway's account needs `microos:account:signup` and `shop`.
     await node.auth.accounts.create(user.email, secret=user.password, scopes=["shop"], user=True)
 
 
