@@ -141,7 +141,7 @@ async def test_calls_of_a_command_carry_the_token_of_its_account_and_never_that_
             await client.receive()
 
     assert sent == ["t", ""]
-    assert access.token_for("orders") == "of the node"
+    assert access.token_for("orders") == "of the node, bound"
 
 
 async def test_a_command_waits_until_the_node_knows_the_rules(
