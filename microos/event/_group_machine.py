@@ -441,7 +441,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     holders: tuple[str, ...] = ()
     """The untrusted machines that have consumed in a group that `is_untrusted`.
 
-    An empty string stands for the trusted nodes that have done so, which keep the group for good.
+    An empty string stands for the trusted nodes that have done so, which no revocation removes.
     """
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:

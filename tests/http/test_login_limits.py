@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import httpx
@@ -126,7 +126,7 @@ def django(serve: Callable[[], Get]) -> Iterator[Get]:
         yield serve()
 
 
-APPLICATIONS = {
+APPLICATIONS: dict[str, Callable[[], AbstractContextManager[Get]]] = {
     "fastapi": fastapi_installed,
     "flask": flask_extension,
     "asgi": asgi_auth_middleware,

@@ -19,7 +19,7 @@ from microos.raft.entry import (
     RaftEntry,
     SnapshotMark,
 )
-from microos.raft.machine import CommandOutcome, CommandRejected
+from microos.raft.machine import AdmissionChange, CommandOutcome, CommandRejected
 from microos.raft.sessions import (
     CloseSession,
     EndSessionsResult,
@@ -159,7 +159,8 @@ def test_the_sessions_of_a_revoked_node_end_with_the_command_that_revokes_it() -
     class Members(Notebook):
         def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
             outcome = super().apply(session, command, stamp)
-            return CommandOutcome(outcome.result, outcome.events, (NodeId(command.decode()),))
+            change = AdmissionChange(frozenset(), revoked=frozenset({NodeId(command.decode())}))
+            return CommandOutcome(outcome.result, outcome.events, change)
 
     log = Log(Members())
     first, second = log.open(), log.open(boot=2)
