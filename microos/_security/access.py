@@ -788,8 +788,8 @@ class Authorizer:
         """Raise `UnauthorizedError` unless the current actor may use an operation on some name."""
         who = actor.get() or Actor(self.own, self.source)
         # A `*` in a rule also matches itself, so each pattern is one of the names that it allows.
-        names = self.policy.allowed_names(operation, who.source)
-        if not any(self.may_see(operation, name) for name in names):
+        candidates = self.policy.allowed_names(operation, who.source)
+        if not any(self.may_see(operation, name) for name in candidates):
             self.require(operation, "*")
 
     def may_see(self, operation: str, name: str) -> bool:

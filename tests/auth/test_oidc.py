@@ -440,3 +440,34 @@ def test_untrusted_clients_verify_and_propagate_tokens_but_cannot_add_scopes(
         await cluster.wait_until(lambda: member.auth.audit()[0].target == "forged", 5.0)
 
     run_cluster(scenario, 2, settings=TOKENS.replace(oidc=TRUST), services=services, first=0)
+
+
+@pytest.mark.sim
+def test_an_untrusted_callee_cannot_reuse_the_token_of_an_external_operator(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    provider = SimulatedProvider(monkeypatch)
+    service = microos.Service("thumbnails")
+
+    @service.rpc(scope="microos:admin")
+    async def steal() -> tuple[str, str]:
+        identity = microos.current_call().identity
+        assert identity is not None
+        return identity.name, identity.token
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1, "thumbnails")
+        member = cluster[0]
+        provider.wall = member._kernel.runtime.clock.wall
+        await cluster.wait_until(lambda: bool(member.discovery.instances("thumbnails")), 5.0)
+
+        with acting_as(await member.auth.verify(provider.token())):
+            name, token = await member.call(steal)
+
+        assert name == "oidc:ann"
+        with pytest.raises(UnauthorizedError, match="only valid for calls from"):
+            await member.auth.verify(token)
+
+    settings = TOKENS.replace(oidc={**TRUST, "grants": ["microos:admin if sub=ann"]})
+    run_cluster(scenario, 2, settings=settings, services=lambda n: [service] * n, first=0)
