@@ -22,8 +22,8 @@ from microos.auth._messages import (
     DeleteAccount,
     StoredAccount,
     UpdateAccount,
+    require_name,
 )
-from microos.auth._names import require_name
 from microos.errors import ConflictError, RejectedError, UnauthorizedError
 
 

@@ -30,8 +30,8 @@ from microos.auth._messages import (
     LoginGranted,
     RefreshLogin,
     RefreshRequest,
+    normalize_name,
 )
-from microos.auth._names import normalize_name
 from microos.errors import NoQuorumError, RejectedError, UnauthorizedError
 
 VERIFIER = re.compile(r"[A-Za-z0-9._~-]{43,128}")

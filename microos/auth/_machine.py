@@ -66,8 +66,8 @@ from microos.auth._messages import (
     StoredAccount,
     StoredLogin,
     UpdateAccount,
+    normalize_name,
 )
-from microos.auth._names import normalize_name
 from microos.auth._passwords import is_own_hash
 from microos.errors import (
     ConflictError,

@@ -6,11 +6,13 @@ authorization codes and refresh tokens are hashed with SHA-256, and private keys
 the cluster secret.
 """
 
+import re
 from typing import Annotated, Literal
 
 import msgspec
 
 from microos._base import limits
+from microos._base.arguments import require_str
 from microos._security.access import AuditContext, EnforcementMode, Number, Rule, Text
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
@@ -34,6 +36,29 @@ RejectionAction = Literal["reject token", "reject backup", "fetch provider keys"
 
 TokenProblem = Literal["forged", "foreign", "expired", "premature", "revoked", "misdirected"]
 """Why a token is invalid, as found in the error's `facts["problem"]`."""
+
+_NAME = re.compile(rf"[A-Za-z0-9._@-]{{1,{limits.LABEL_LENGTH}}}")
+"""An account name. Every name that comes from outside goes through `normalize_name`."""
+
+
+def normalize_name(name: str) -> str:
+    """Return the canonical form of an account name, or an empty string if it is invalid.
+
+    The name is validated first, because `str.lower` maps some other characters to ASCII letters,
+    such as the Kelvin sign to `k`.
+    """
+    require_str("name", name)
+    return name.lower() if _NAME.fullmatch(name) else ""
+
+
+def require_name(name: str) -> str:
+    """Like `normalize_name`, but raise `ValueError` if the name is invalid."""
+    if normalized := normalize_name(name):
+        return normalized
+    raise ValueError(
+        f"an account name must consist of up to {limits.LABEL_LENGTH} letters, digits and "
+        f". _ - @, got {name!r}"
+    )
 
 
 class StoredAccount(msgspec.Struct, frozen=True, array_like=True):

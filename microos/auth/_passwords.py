@@ -17,7 +17,7 @@ from hmac import compare_digest
 
 from microos._base.extras import missing_extra
 from microos._security.keyring import DecryptionError, Keyring
-from microos.auth._names import normalize_name
+from microos.auth._messages import normalize_name
 from microos.errors import RejectedError
 
 MEMORY = 19 * 1024

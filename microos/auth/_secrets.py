@@ -23,8 +23,7 @@ from microos._security.web_request import current_sender, follow_django_requests
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import VIA, GuessLimiter, MachineGuessLimiter
 from microos.auth._log import AuthLog
-from microos.auth._messages import AccountCredentials, StoredAccount
-from microos.auth._names import normalize_name
+from microos.auth._messages import AccountCredentials, StoredAccount, normalize_name
 from microos.errors import UnauthorizedError
 
 HASHES_MAX = 2
