@@ -5,10 +5,17 @@ The exception classes themselves are defined in `microos.errors`.
 
 import sys
 from pathlib import PurePath
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from microos import errors
-from microos.errors import MicroosError, SettingsError, ShutdownError
+from microos.errors import (
+    MicroosError,
+    RejectedError,
+    SettingsError,
+    ShutdownError,
+    UnavailableError,
+    UncertainError,
+)
 
 E = TypeVar("E", bound="MicroosError")
 
@@ -54,6 +61,29 @@ def mark_as_request_error(error: E) -> E:
     """
     vars(error)["_origin"] = "request"
     return error
+
+
+class MultiStepChange:
+    """A context manager that keeps an operation from denying the effect of its earlier steps.
+
+    `UnavailableError` and `RejectedError` promise that nothing happened, but a step can only
+    promise that for itself. Once `progress` is set, the block raises `UncertainError` instead.
+    """
+
+    def __init__(self, progress: str = "") -> None:
+        self.progress = progress
+        """A clause that says what has, or may have, taken effect. Empty while nothing has."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self.progress and isinstance(error, UnavailableError | RejectedError):
+            raise UncertainError(
+                f"{self.progress}, but a later step failed ({error}); check the current state "
+                "before you retry",
+                reason="interrupted",
+            ) from error
 
 
 def report_incomplete_shutdown(failure: ShutdownError, error: BaseException) -> None:

@@ -264,10 +264,16 @@ class UpdateCombiner(Generic[S]):
             if update.is_abandoned:
                 continue
             try:
-                after = await update.run(partial(update.context.run, update.change, after))
-                update.is_applied = True
+                changed = await update.run(partial(update.context.run, update.change, after))
             except Exception as error:
                 update.error = error
+                continue
+            # The caller may have given up while its function ran, and has then been told that
+            # nothing was written. There must be no `await` between this check and `is_applied`,
+            # which makes a caller that gives up later raise `UncertainError` instead.
+            if not update.is_abandoned:
+                after = changed
+                update.is_applied = True
         is_changed = any(update.is_applied for update in batch)
         if is_changed:
             await target.write(before, after, deadline)
@@ -317,6 +323,6 @@ def _deadline_error(update: _PendingUpdate[S], timeout: float) -> Exception:
 
 def _not_written_error(timeout: float) -> UnavailableError:
     return UnavailableError(
-        f"the update timed out after {timeout:g} s waiting for earlier updates or for the "
-        "replicas; nothing was written, so it is safe to retry"
+        f"the update timed out after {timeout:g} s waiting for earlier updates, the replicas or "
+        "its own function; nothing was written, so it is safe to retry"
     )

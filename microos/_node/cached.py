@@ -18,7 +18,9 @@ from weakref import WeakKeyDictionary
 from microos._base.arguments import require_bool, require_seconds
 from microos._base.exceptions import importable_name
 from microos._node.node import Node
+from microos._portal.portal import CANCELLED, interruption_error
 from microos._portal.proxy import handle_of
+from microos._portal.threads import is_thread_abandoned
 from microos._values import Codec, codec_of, hints_of
 from microos.kv._cache import CacheLookup, ResultCache
 from microos.kv._fingerprint import fingerprint, qualified_name
@@ -122,8 +124,9 @@ def cached(
     the function, receives a copy of the result, decoded according to the return annotation.
     Exceptions aren't cached: if the function raises, or its result can't be stored, the waiting
     callers all run the function concurrently. If the caller that is running the function is
-    cancelled, one of the waiting callers takes over. The least recently used results are evicted
-    under memory pressure. If the KV store fails, each caller runs the function itself.
+    cancelled, one of the waiting callers takes over. A waiting caller that is cancelled, or whose
+    handler's deadline passes, raises without running the function. The least recently used results
+    are evicted under memory pressure. If the KV store fails, each caller runs the function itself.
 
     The results are stored in a bucket that has the cache's `name`, so the authorization policy
     covers them as `kv.read/NAME` and `kv.write/NAME`. A caller that is denied runs the function.
@@ -225,6 +228,9 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> tup
             while (data := in_node(lookup.find())) is not None:
                 with suppress(Exception):
                     return results.codec.decode(data)
+            # A thread is cancelled with an ordinary error, which `find` takes for a store failure.
+            if is_thread_abandoned():
+                raise interruption_error(CANCELLED)
             data = results.codec.encode(function(*args, **kwargs), results.name)
             in_node(lookup.store(data))
             return results.codec.decode(data)
@@ -351,7 +357,9 @@ class _CachedResults:
         try:
             yield lookup
         except Exception:
-            lookup.has_failed = True
+            # After a cancellation, one waiting caller takes over. After a failure, they all load.
+            if not is_thread_abandoned():
+                lookup.has_failed = True
             raise
         finally:
             if node._portal.is_in_node_thread():

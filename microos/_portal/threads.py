@@ -37,7 +37,7 @@ from microos._portal.proxy import (
     make_proxy,
     to_application,
 )
-from microos.errors import OverloadedError, UnavailableError
+from microos.errors import OverloadedError, UnavailableError, UncertainError
 
 RESPONSE_TIMEOUT = 10.0
 """Seconds to wait for a synchronous method that has to run in the node's thread."""
@@ -59,6 +59,10 @@ STUCK_AFTER = 10.0
 
 _no_limit = trio.CapacityLimiter(inf)
 """An unbounded limiter for jobs that don't count toward the handler thread pool."""
+
+
+class _NoResponseError(Exception):
+    """The node's thread didn't finish a request within its timeout."""
 
 
 class Interruptible(Protocol):
@@ -131,6 +135,12 @@ current_job: ContextVar[_ThreadJob | None] = ContextVar("microos_job", default=N
 
 _abandoned: ContextVar[_ThreadJob | None] = ContextVar("microos_abandoned", default=None)
 """The job that this task most recently abandoned."""
+
+
+def is_thread_abandoned() -> bool:
+    """Return whether this thread runs a function that has been cancelled or has timed out."""
+    job = current_job.get()
+    return job is not None and job.is_abandoned
 
 
 def after_abandoned(function: Callable[[], None]) -> None:
@@ -240,12 +250,29 @@ class BlockingFrontEnd(FrontEnd):
         return self._run(coroutine, -1)
 
     def run_now(self, function: Callable[[], Any]) -> Any:
-        """Run a function in the node's thread, and return its result."""
+        """Run a function in the node's thread, and return its result.
+
+        Raises:
+            UnavailableError: If the function didn't start in time. It never will.
+            UncertainError: If it started, but didn't finish in time.
+        """
+        # A cancellation has to queue behind the request, so it can arrive too late. Instead,
+        # whichever thread takes this lock first decides whether the function runs.
+        decision = allocate_lock()
 
         async def call() -> Any:
-            return function()
+            return function() if decision.acquire(blocking=False) else None
 
-        return self._run(call(), RESPONSE_TIMEOUT)
+        try:
+            return self._run(call(), RESPONSE_TIMEOUT)
+        except _NoResponseError:
+            problem = (
+                f"the node's event loop is blocked and did not respond within {RESPONSE_TIMEOUT:g} "
+                "s; check the node's log for details"
+            )
+            if decision.acquire(blocking=False):
+                raise UnavailableError(problem) from None
+            raise UncertainError(f"the operation may take effect, but {problem}") from None
 
     def _run(self, coroutine: Coroutine[Any, Any, Any], timeout: float) -> Any:
         self.check_thread(coroutine)
@@ -260,10 +287,7 @@ class BlockingFrontEnd(FrontEnd):
             job.begin(request)
         try:
             if not shared_state.wait_unlocked(ended.acquire, timeout=timeout):
-                raise UnavailableError(
-                    f"the node's event loop is blocked and did not respond within {timeout:g} s; "
-                    "check the node's log for details"
-                )
+                raise _NoResponseError
         except BaseException:
             request.cancel()
             raise

@@ -76,7 +76,13 @@ class Auth(Handle):
         self.logins = Logins(kernel, driver, self.accounts)
         self.cluster = ClusterCredentials(kernel)
         self._revoke = RelayedOperation(
-            kernel, "auth.revoke", RevokeRequest, bool, self._revoke_here, idempotent=True
+            kernel,
+            "auth.revoke",
+            RevokeRequest,
+            bool,
+            self._revoke_here,
+            idempotent=True,
+            writes=True,
         )
         self._rotate = RelayedOperation(kernel, "auth.rotate", bool, bool, self._rotate_here)
 

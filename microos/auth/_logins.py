@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from microos._base.arguments import require_seconds
+from microos._base.exceptions import MultiStepChange
 from microos._base.handle import Handle
 from microos._cluster.consensus.relay import RelayedOperation
 from microos._cluster.kernel import Kernel
@@ -351,9 +352,10 @@ class Logins(Handle):
         ]
         remaining = (login.expires - command.audit_context.time) / 1000
         ttl = min(self._kernel.settings.auth.token_ttl, max(1.0, remaining))
-        token = await self._driver.issuer.issue(
-            user, scopes, client=login.client, login=login.id, ttl=ttl, issuer=issuer
-        )
+        with MultiStepChange("the code or refresh token has been used up"):
+            token = await self._driver.issuer.issue(
+                user, scopes, client=login.client, login=login.id, ttl=ttl, issuer=issuer
+            )
         return msgspec.structs.replace(token, refresh_token=refresh)
 
 

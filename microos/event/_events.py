@@ -20,6 +20,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.exceptions import MultiStepChange
 from microos._base.handle import Handle, any_thread
 from microos._cluster.kernel import Kernel
 from microos._values import UNTYPED
@@ -468,12 +469,15 @@ class Events(Handle):
             )
         if not self._kernel.local.is_untrusted:
             self._consumer_groups.machine.authorize_deletion(group, self._access)
+        change = MultiStepChange()
         if self._broker is not None and not found.consumers:
             # The offsets go first, because only a listed group can be deleted again.
             if not self._access.runs(found.service):
                 self._access.require_scope("event.delete_group", "microos:event:write")
             await self._broker.delete_group(group)
-        await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
+            change.progress = f"the offsets of consumer group {group!r} were deleted"
+        with change:
+            await self._kernel.log.execute(GroupMachine, DeleteGroup(group), timeout=timeout)
 
     async def retention(
         self,

@@ -26,12 +26,13 @@ import msgspec
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.codec import Decoder
+from microos._base.exceptions import MultiStepChange
 from microos._cluster.consensus.queries import MemberQuery
 from microos._cluster.kernel import Kernel
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample
 from microos._values import UNTYPED
-from microos.errors import ConflictError, MicroosError, RejectedError
+from microos.errors import ConflictError, MicroosError, NoQuorumError, RejectedError, UncertainError
 from microos.event._chunk import EventFilter
 from microos.event._delegated import GroupInfo
 from microos.event._group_machine import (
@@ -386,7 +387,7 @@ class EventFailures:
         self._authorize_resolve(request)
         await self._kernel.log.barrier(timeout=timeout)
         if self._kernel.local.is_untrusted:
-            return await self._resolves.query(request, self._clock.now() + timeout + READ_WAIT)
+            return await self._delegate(self._resolves, request, timeout)
         return await self._resolve(request)
 
     def _authorize_resolve(self, request: _ResolveRequest) -> None:
@@ -426,7 +427,10 @@ class EventFailures:
                 f"dead letter {position:x} has expired or is unavailable on all nodes, so it can "
                 "only be skipped"
             )
-        return bool(await self._republish(group, found.topic, [found.stored], set(), by, timeout))
+        with MultiStepChange() as change:
+            letters = [found.stored]
+            count = await self._republish(group, found.topic, letters, set(), by, timeout, change)
+        return bool(count)
 
     async def discard(self, group: str, timeout: float) -> int:
         """See `Events.discard`."""
@@ -436,7 +440,7 @@ class EventFailures:
         self._authorize_discard(request)
         await self._kernel.log.barrier(timeout=timeout)
         if self._kernel.local.is_untrusted:
-            return await self._discards.query(request, self._clock.now() + timeout + READ_WAIT)
+            return await self._delegate(self._discards, request, timeout)
         return await self._discard(request)
 
     def _authorize_discard(self, _: _DiscardRequest) -> None:
@@ -446,10 +450,12 @@ class EventFailures:
         first = await self.first_position()
         self._require_group(request.group)
         failures, by, count = self._machine.failures[request.group], self._operator(), 0
-        for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
-            if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
-                command = DiscardDeadLetters(request.group, topic, first, by)
-                count += (await self._execute(command, request.timeout)).discarded
+        with MultiStepChange() as change:
+            for topic in sorted({*failures.unlisted, *(t for _, t in failures.unresolved(first))}):
+                if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
+                    command = DiscardDeadLetters(request.group, topic, first, by)
+                    count += (await self._execute(command, request.timeout)).discarded
+                    change.progress = f"{count} dead letters were discarded"
         return count
 
     async def retry_topic(self, topic: str, timeout: float) -> int:
@@ -459,7 +465,7 @@ class EventFailures:
             return await self._retry_topic(_RetryRequest(topic, timeout))
         await self._kernel.log.barrier(timeout=timeout)  # Fail in time if there is no leader.
         request = _RetryRequest(topic, min(timeout, READ_WAIT))
-        return await self._retries.query(request, self._clock.now() + timeout + READ_WAIT)
+        return await self._delegate(self._retries, request, timeout)
 
     def _authorize_retry(self, request: _RetryRequest) -> None:
         with rejecting_invalid_topics():
@@ -470,7 +476,7 @@ class EventFailures:
     async def _retry_topic(self, request: _RetryRequest) -> int:
         topic, by, count = request.topic, self._operator(), 0
         letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
-        with on_behalf_of(None):
+        with on_behalf_of(None), MultiStepChange() as change:
             first = await self._store.search(letters, limit=1)
             if not first.events:
                 return 0
@@ -487,7 +493,9 @@ class EventFailures:
                     group = decode_record(found.record).metadata.get(FAILED_GROUP, "")
                     groups.setdefault(group, []).append(found)
                 for group, events in groups.items():
-                    count += await self._republish(group, topic, events, done, by, request.timeout)
+                    count += await self._republish(
+                        group, topic, events, done, by, request.timeout, change
+                    )
         return count
 
     async def _republish(
@@ -498,11 +506,13 @@ class EventFailures:
         done: set[str],
         by: EventOperator,
         timeout: float,
+        change: MultiStepChange,
     ) -> int:
         """Retry a group's dead letters, and return how many of them this call has resolved.
 
         Args:
             done: The IDs of the redeliveries that are known to have been published already.
+            change: Records what has taken effect.
         """
         is_tracked = group in self._machine.groups
 
@@ -512,7 +522,10 @@ class EventFailures:
             command = ResolveDeadLetters(group, topic, tuple(positions), state, by)
             return (await self._execute(command, timeout)).accepted
 
+        earlier_progress = change.progress
         claimed = await mark("retrying", [each.position for each in letters])
+        if claimed:
+            change.progress = f"the retry of dead letters of {topic!r} has begun"
         redeliveries = {each.position: _redelivery_record(each, topic) for each in letters}
         new = [position for position in claimed if redeliveries[position].id not in done]
         try:
@@ -520,8 +533,19 @@ class EventFailures:
                 await self._append(topic, [redeliveries[position] for position in new], timeout)
         except RejectedError:
             await mark("unresolved", new)  # Nothing was stored, so they can be skipped again.
+            change.progress = earlier_progress
             raise
         return len(set(new).intersection(await mark("retried", claimed)))
+
+    async def _delegate(self, remedy: MemberQuery[Q, R], request: Q, timeout: float) -> R:
+        """Have a member carry out an untrusted client's request."""
+        try:
+            return await remedy.query(request, self._clock.now() + timeout + READ_WAIT)
+        except NoQuorumError as error:  # A query raises this even if a member has received it.
+            raise UncertainError(
+                "no member confirmed the request in time, but one may have carried it out; check "
+                "`microos event dead-letters` and `microos event failing`"
+            ) from error
 
     def _operator(self) -> EventOperator:
         return EventOperator(self._clock.wall(), self._access.actor(), self._name)

@@ -274,9 +274,20 @@ class RedisLog:
     def _set_retention(self, command: SetRetention) -> Retention:
         given = {"seconds": command.seconds, "size": command.size}
         changes = {name: value for name, value in given.items() if value is not None}
+        # Connect first, so that an unreachable server is reported as a definite failure.
+        stored = self._client.hmget(self._state, "seconds", "size")
         if changes:
-            self._client.hset(self._state, mapping=changes)
-        seconds, size = self._client.hmget(self._state, "seconds", "size")
+            try:
+                self._client.hset(self._state, mapping=changes)
+                stored = self._client.hmget(self._state, "seconds", "size")
+            except self._redis.ResponseError:
+                raise
+            except (self._redis.RedisError, OSError) as error:
+                raise UncertainError(
+                    f"event.backend: {str(error).rstrip('.')}; retry the retention change",
+                    reason="connection_lost",
+                ) from error
+        seconds, size = stored
         return Retention(
             int(seconds or limits.EVENT_RETENTION_SECONDS),
             int(size or limits.EVENT_RETENTION_BYTES),

@@ -13,6 +13,7 @@ from typing import Any
 
 import trio
 
+from microos._base.exceptions import MultiStepChange
 from microos._base.types import Version
 from microos.errors import ConflictError, MicroosError, UncertainError
 from microos.kv._bucket import Bucket
@@ -31,13 +32,18 @@ class BucketMove:
         self, source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
     ) -> None:
         self._list = partial(source._scan_page, b"", wait=wait)
-        self._move = partial(_move_key, source, destination, overwrite, wait)
+        self._change = MultiStepChange()
+        self._move = partial(_move_key, source, destination, overwrite, wait, self._change)
         self._page, self._after = ScanPage([], False), b""
         self.outcomes: Counter[str] = Counter()
         """The number of keys by outcome: `moved`, `conflict` or `absent`."""
 
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
+        with self._change:
+            return await self._move_batch()
+
+    async def _move_batch(self) -> bool:
         while not self._page.names:
             if self._page.is_last:
                 return False
@@ -54,7 +60,8 @@ class BucketMove:
                     self.outcomes[outcome] += 1
             except UncertainError as error:  # Its own advice, to read the key, doesn't apply.
                 advice = "the move is incomplete because a write wasn't confirmed; run it again"
-                failures.append(UncertainError(advice, reason=error.reason))
+                # It takes precedence over errors that would deny any effect.
+                failures.insert(0, UncertainError(advice, reason=error.reason))
             except MicroosError as error:
                 failures.append(error)
 
@@ -67,7 +74,12 @@ class BucketMove:
 
 
 async def _move_key(
-    source: Bucket[Any], destination: Bucket[Any], overwrite: bool, wait: float, key: bytes
+    source: Bucket[Any],
+    destination: Bucket[Any],
+    overwrite: bool,
+    wait: float,
+    change: MultiStepChange,
+    key: bytes,
 ) -> str:
     entry = await source._read(key, False, wait)
     if entry is None or is_tombstone(entry):
@@ -86,6 +98,7 @@ async def _move_key(
             await write(condition=version_to_int(visible_version_of(found)))
         except ConflictError:
             return "conflict"
+    change.progress = "some keys have reached the destination"
     try:
         version = version_to_int(visible_version_of(entry))
         await source._write(key, None, 0, condition=version, **options)

@@ -230,6 +230,8 @@ class RingBucket(Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
+            except MicroosError as error:  # It says nothing about the earlier batches.
+                results += [error] * len(batch)
             finally:
                 self._invalidate(key for key, _ in batch)
         return results

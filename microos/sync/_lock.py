@@ -28,6 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from types import TracebackType
 
@@ -52,6 +53,7 @@ from microos.errors import (
     LimitError,
     MicroosError,
     NoQuorumError,
+    RejectedError,
     UnavailableError,
     UncertainError,
 )
@@ -528,6 +530,8 @@ class Lock(Handle):
         self._token: FencingToken | None = None
         self._is_submitted = False
         """Whether the Raft log may contain this owner, either as a holder or as a waiter."""
+        self._is_confirmed = False
+        """Whether the request to join the queue is known to have been applied."""
         self._is_revoked = False
         """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
         self._changed = trio.Event()
@@ -665,9 +669,11 @@ class Lock(Handle):
             self._unregister(session)
             if self._is_submitted:
                 # Leave the wait queue, or release the lock if it was granted in the meantime.
-                self._start_release(
-                    session, CancelAcquire(self._namespace, self._name, self._owner)
-                )
+                cancel = CancelAcquire(self._namespace, self._name, self._owner)
+                self._start_release(session, cancel)
+                if not self._is_confirmed and session.in_flight:
+                    last = session.last_sequence
+                    self._kernel.tasks.spawn(partial(self._cancel_again, session, cancel, last))
             raise
         finally:
             stop_watching()
@@ -693,6 +699,7 @@ class Lock(Handle):
             self._warn_after,
         )
         self._is_submitted = True
+        self._is_confirmed = False
         try:
             result = await self._kernel.log.execute(
                 LockMachine, command, timeout=deadline - self._clock.now(), session=session
@@ -700,9 +707,10 @@ class Lock(Handle):
         except UncertainError as error:
             # Report a definite failure: if the request was committed, `CancelAcquire` will undo it.
             raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
-        except Exception:  # The request was rejected or never sent, so there is nothing to cancel.
+        except (RejectedError, UnavailableError):  # There is nothing to cancel.
             self._is_submitted = False
             raise
+        self._is_confirmed = True
         if isinstance(result, LockAcquired):
             self._token = result.token
         elif isinstance(result, LockBusy):
@@ -799,6 +807,20 @@ class Lock(Handle):
 
         self._kernel.shutdown.leases.expect_release(release)
         self._kernel.tasks.spawn(release)
+
+    async def _cancel_again(self, session: NodeSession, cancel: CancelAcquire, last: int) -> None:
+        """Repeat a cancellation once the session's commands up to number `last` have finished.
+
+        An unconfirmed request may still be on its way to the leader. If it arrived after its
+        cancellation, the lock would be granted to an owner that no longer exists. The log drops a
+        late request once a command has acknowledged its sequence number, but no command does so
+        while an earlier one is in flight.
+        """
+        waits = 0
+        while session.acknowledged < last and not session.lost:
+            await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(waits))
+            waits += 1
+        await self._submit_release(session, cancel)
 
     async def _submit_release(
         self, session: NodeSession, command: ReleaseLock | CancelAcquire

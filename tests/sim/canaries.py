@@ -746,6 +746,16 @@ CANARIES = (
         seeds=(0,),
     ),
     Canary(
+        name="writes-an-update-whose-caller-gave-up",
+        breaks="An update whose function outlasts its timeout fails definitely, but is written.",
+        module="microos._cluster.combiner",
+        text="if not update.is_abandoned:",
+        replacement="if True:",
+        scenario="impatient",
+        violates=("safety update.no_effect",),
+        seeds=first(0, 5),
+    ),
+    Canary(
         name="evicts-without-tombstone",
         breaks="An evicted value leaves no tombstone, so an older replica takes its place.",
         module="microos.ring.store",

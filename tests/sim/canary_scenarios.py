@@ -66,6 +66,7 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
     config.events, config.logins_ns, config.has_features = None, 0, False
     config.front_ends, config.slow_ns, config.grace_period = [], 0, 25.0
     config.data_paths, config.tasks_ns = [], 0
+    config.impatience = 0.0
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 
@@ -129,6 +130,14 @@ def shared_locks(number: int) -> Outcome:
         ttl=2.0,
     )
     config.shares_locks = True
+    return _nodes(config, [])
+
+
+def impatient(number: int) -> Outcome:
+    """Give most operations a very short timeout, in a cluster without faults."""
+    config, _ = draw(number, 3, 16, "node")
+    config = _without_random_faults(config, timeout=0.5)
+    config.impatience = 0.6
     return _nodes(config, [])
 
 

@@ -39,6 +39,7 @@ from tests.sim.faulty_member import FaultyMember
 from tests.sim.layer import RESTART_AFTER, Layer
 from tests.sim.operator import Operator, Rollout
 from tests.sim.swarm import FOLLOWED, Config, Fault
+from tests.sim.workloads.impatience import Impatience
 from tests.sim.workloads.node_auth import AuthUsers
 from tests.sim.workloads.node_config import HeldLock, Users
 from tests.sim.workloads.node_durable import DurableHistory
@@ -49,6 +50,7 @@ from tests.sim.workloads.node_link import LinkChecker, LinkUsers
 from tests.sim.workloads.node_near_cache import SINGLE_WRITER_KEYS, NearCacheUsers
 from tests.sim.workloads.node_store import StoreWorkload, service_of
 from tests.sim.workloads.node_task import TaskUsers
+from tests.sim.workloads.node_update import UpdateChecker, UpdateUsers
 from tests.sim.workloads.store_history import place_of
 
 SEEDS = 3
@@ -108,6 +110,7 @@ class NodesSimulation(Layer):
         self._checker.kv = self.kv
         self._link_checker = LinkChecker(self.sim)
         self._durable = DurableHistory(self.sim)
+        self._updates = UpdateChecker(self.sim)
         self._abandoned: dict[FencingToken, str] = {}
         """Locks that had an owner but no running `async with` block when `_settle` ran."""
         self._access_tokens: list[str] = []
@@ -328,7 +331,12 @@ class NodesSimulation(Layer):
                 if features is not None:
                     nursery.start_soon(features.run, node)
                     chance = process.random("durable")
-                    nursery.start_soon(self._durable.run, node, chance, self.stop_ns)
+                    impatience = Impatience(self, f"{process.name}.{process.boot}.durable")
+                    nursery.start_soon(
+                        self._durable.run, node, chance, self.stop_ns, impatience.timeout
+                    )
+                if self.config.impatience:
+                    nursery.start_soon(UpdateUsers(self, node, process, self._updates).run)
                 if tasks is not None:
                     nursery.start_soon(tasks.run, node)
                 if self.config.interventions_ns:

@@ -180,6 +180,9 @@ class Config(msgspec.Struct, kw_only=True):
     tasks_ns: int = 0
     """Mean think time of the workload of tasks, cron and delayed events, or 0 to disable it."""
 
+    impatience: float = 0.0
+    """The fraction of operations with a very short timeout. Unless it is 0, slow updates run."""
+
     data_paths: list[int] = []
     """The nodes whose calls and store operations use a data path, as they do under asyncio."""
     front_ends: list[FrontEnd] = []
@@ -258,6 +261,8 @@ def draw(
         config.interventions_ns = chance.choice((0, _log_uniform(chance, SECOND // 5, 2 * SECOND)))
         chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/tasks")
         config.tasks_ns = chance.choice((0, _log_uniform(chance, SECOND // 4, 2 * SECOND)))
+    chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/impatience")
+    config.impatience = chance.choice((0.0, 0.2, 0.6))
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/regions")
     cuts = _regions(chance, config) if nodes > 2 and chance.random() < regional else []
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/applications")
@@ -362,6 +367,7 @@ def with_rollout(config: Config, move_seconds: int) -> Config:
         logins_ns=0,
         interventions_ns=0,
         tasks_ns=0,
+        impatience=0.0,
         has_features=False,
         # Chunks close during the run and outlast it, so new nodes get snapshots that name them.
         events=config.events

@@ -22,7 +22,7 @@ from microos._admin.parameters import (
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation, view
 from microos._base import limits
 from microos._telemetry.log_record import escape_for_terminal, format_value
-from microos.errors import UnavailableError, UncertainError
+from microos.errors import RejectedError, UnavailableError, UncertainError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -596,12 +596,12 @@ async def publish_batch(node: Node, events: list[NewEvent], *, caller: AdminCall
                     metadata=[event.metadata for event in run],
                     content_type=content_type,
                 )
-        except UnavailableError as error:
+        except (UnavailableError, RejectedError, TypeError, ValueError) as error:
             if not published:
                 raise
             raise UncertainError(
                 f"only the first {published} of {len(events)} events were published: {error}; "
-                "retry the request",
+                "it is safe to send them all again",
                 reason="interrupted",
             ) from error
         published += len(run)

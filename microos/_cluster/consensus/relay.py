@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
+from microos._base.exceptions import MultiStepChange
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.kernel import Kernel
@@ -42,6 +43,7 @@ class RelayedOperation(Generic[Q, R]):
         name: The endpoint's name, without `microos.`.
         handler: Takes the request and a timeout in seconds. It must authorize the current actor.
         idempotent: Whether the request may be repeated if its outcome is unknown.
+        writes: Whether an idempotent request changes anything.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class RelayedOperation(Generic[Q, R]):
         handler: Callable[[Q, float], Awaitable[R]],
         *,
         idempotent: bool = False,
+        writes: bool = False,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
@@ -61,6 +64,7 @@ class RelayedOperation(Generic[Q, R]):
         self._decode_response: Decoder[R] = Decoder(response_type)
         self._handler = handler
         self._is_idempotent = idempotent
+        self._writes = writes
         self._chooser = MemberChooser(
             self._clock, kernel.runtime.random(self._endpoint), FAILED_MEMBER_BACKOFF
         )
@@ -69,9 +73,13 @@ class RelayedOperation(Generic[Q, R]):
 
     async def run(self, request: Q, timeout: float) -> R:
         """Return the handler's result or raise its error, wherever it runs."""
-        kernel = self._kernel
-        if not kernel.local.is_untrusted:
+        if not self._kernel.local.is_untrusted:
             return await self._handler(request, timeout)
+        with MultiStepChange() as change:
+            return await self._relay(request, timeout, change)
+
+    async def _relay(self, request: Q, timeout: float, change: MultiStepChange) -> R:
+        kernel = self._kernel
         deadline, failures = self._clock.now() + timeout, 0
         while True:
             await kernel.log.wait_joined(deadline)
@@ -90,6 +98,8 @@ class RelayedOperation(Generic[Q, R]):
                 is_uncertain = isinstance(error, UncertainError)
                 if error.reason == "rate_limit" or (is_uncertain and not self._is_idempotent):
                     raise
+                if is_uncertain and self._writes:
+                    change.progress = f"a member may have carried out {self._endpoint}"
                 if member is not None:
                     self._chooser.report_failure(member)
                 retry_at = self._clock.now() + RETRY_DELAYS.delay(failures)

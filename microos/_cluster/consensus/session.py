@@ -85,6 +85,11 @@ class NodeSession:
     def in_flight(self) -> int:
         return len(self._open)
 
+    @property
+    def last_sequence(self) -> int:
+        """The most recently allocated sequence number."""
+        return self._sequence
+
     def begin(self) -> int:
         """Allocate the next sequence number."""
         self._sequence += 1

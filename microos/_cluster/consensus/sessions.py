@@ -47,6 +47,7 @@ import trio
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.duration import DerivedTimeouts
+from microos._base.exceptions import MultiStepChange
 from microos._base.types import NodeId, SessionId
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
@@ -242,24 +243,19 @@ class SessionManager:
             session.finish(sequence)
 
     async def _submit(self, command: LogCommand, deadline: float) -> bytes:
-        was_sent = False
-        while True:
-            consensus = self._consensus
-            try:
-                return await consensus.submit(command, deadline)
-            except UncertainError:
-                if consensus is self._consensus:
-                    raise
-                was_sent = True
-            except UnavailableError as error:
-                if consensus is self._consensus:
-                    if was_sent:
-                        raise UncertainError(
-                            "this node's role changed after the command was sent; the command may "
-                            f"still be committed, but its outcome could not be confirmed: {error}"
-                        ) from error
-                    raise
-            # This node's role changed. Retrying is safe, because commands are deduplicated.
+        with MultiStepChange() as change:
+            while True:
+                consensus = self._consensus
+                try:
+                    return await consensus.submit(command, deadline)
+                except UncertainError:
+                    if consensus is self._consensus:
+                        raise
+                    change.progress = "the command was sent before this node's role changed"
+                except UnavailableError:
+                    if consensus is self._consensus:
+                        raise
+                # This node's role changed. Retrying is safe, because commands are deduplicated.
 
     def notify(self) -> None:
         """Renew the sessions now, because there is a new leader."""

@@ -4,6 +4,7 @@
 |---|---|
 | auth.refreshed_again | a refresh token is exchanged for new tokens at most twice |
 | auth.revoked | a node that has applied the revocation of a login rejects its access tokens |
+| auth.no_effect | an account whose creation raised a definite error doesn't exist |
 | auth.account_lost | at the end, each node has all accounts |
 """
 
@@ -25,6 +26,7 @@ class AuthChecker:
         self._ended: dict[str, int] = {}
         """For each revoked access token, a revision by which it had been revoked."""
         self._accounts: dict[str, None] = {}
+        self._not_created: set[str] = set()
 
     def _fail(self, invariant: str, detail: str) -> None:
         self._sim.fail("safety", f"auth.{invariant}", detail)
@@ -32,6 +34,10 @@ class AuthChecker:
     def created(self, account: str) -> None:
         """Record that an account exists."""
         self._accounts[account] = None
+
+    def not_created(self, account: str) -> None:
+        """Record that the creation of an account has raised a definite error."""
+        self._not_created.add(account)
 
     def refreshed(self, token: str) -> None:
         """Check a refresh token that an application has just exchanged for new tokens."""
@@ -54,6 +60,8 @@ class AuthChecker:
 
     def final(self, node: str, accounts: Collection[str]) -> None:
         """Check that a node has every account at the end of the run."""
+        if extra := self._not_created.intersection(accounts):
+            self._fail("no_effect", f"{node} has {sorted(extra)} despite a definite error")
         lost = self._accounts.keys() - set(accounts)
         if lost:
             self._fail("account_lost", f"{node} lacks {sorted(lost)}")

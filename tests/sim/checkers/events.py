@@ -4,6 +4,7 @@
 |---|---|
 | event.once | an event ID appears once per topic, however often it was published |
 | event.acknowledged | an event is at the position acknowledged to its publisher |
+| event.no_effect | an event is never stored if its publisher received a definite error |
 | event.order | an event is delivered only after all earlier ones with its key are processed |
 | event.overlap | two events with the same key are never processed concurrently |
 | event.reported | committed offsets cover only events that were handled, dead-lettered or skipped |
@@ -99,6 +100,8 @@ class EventChecker:
         """Event positions, by topic and ID."""
         self._events: dict[int, _Event] = {}
         """All retained events, by position."""
+        self._failed: set[tuple[str, str]] = set()
+        """The topic and ID of each event whose only attempt raised a definite error."""
         self._last = 0
         self._republished: list[tuple[str, int]] = []
         """The group and the position of each dead letter that was retried."""
@@ -143,6 +146,8 @@ class EventChecker:
     def _published(self, data: bytes, position: int) -> None:
         record = decode_record(data)
         name = (record.topic, record.id)
+        if name in self._failed:
+            self._fail("safety", "no_effect", f"{name} is stored after a definite error")
         known = self._positions.setdefault(name, position) if record.id else position
         if known != position:
             self._fail("safety", "once", f"{name} is at {known} and at {position}")
@@ -211,6 +216,13 @@ class EventChecker:
 
     def is_published(self, topic: str, id: str) -> bool:
         return (topic, id) in self._positions
+
+    def failed(self, topic: str, id: str) -> None:
+        """Check an event whose only attempt has raised a definite error."""
+        self._sim.sometimes("event.no_effect")
+        self._failed.add((topic, id))
+        if self.is_published(topic, id):
+            self._fail("safety", "no_effect", f"{topic} {id} was stored despite a definite error")
 
     def acknowledged(self, topic: str, id: str, position: int | None = None) -> None:
         """Check the acknowledgment that a publisher received."""

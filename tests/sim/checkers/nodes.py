@@ -48,6 +48,7 @@ from tests.sim.checkers.tasks import TaskChecker
 from tests.sim.member import EPOCH
 from tests.sim.workloads.node_config import HeldLock, Operation
 from tests.sim.workloads.node_feature import PLAN, FeatureChecker
+from tests.sim.workloads.node_update import UPDATED
 
 
 def raft_of(node: Node) -> Raft | None:
@@ -178,6 +179,8 @@ class NodesChecker(LogChecker):
         if event.name == PLAN:
             self.features.changed(event)
             return
+        if event.name == UPDATED:
+            return  # `UpdateChecker` covers it.
         value = "" if event.document is None else str(msgspec.msgpack.decode(event.document))
         if value in self._written:
             self._fail("safety", "exactly_once", f"{value} written again at {index}")

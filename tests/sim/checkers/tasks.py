@@ -3,6 +3,7 @@
 | invariant | meaning |
 |---|---|
 | task.lost | every acknowledged task runs, and every acknowledged delayed event is published |
+| task.no_effect | a task or delayed event is never stored after a definite error |
 | task.early | nothing runs or is published before some clock has shown its due time |
 | task.cancelled | a task doesn't start after it has been cancelled |
 | task.repeated | a task doesn't start after it has succeeded, however often it is enqueued |
@@ -61,6 +62,8 @@ class TaskChecker:
         """The due time of each acknowledged event that hasn't been published yet."""
         self._claims: dict[str, set[int]] = {}
         """The sessions that have claimed each task."""
+        self._failed: list[str] = []
+        """The tasks whose only attempt to be enqueued raised a definite error."""
         self._started: set[str] = set()
         self._returned: set[str] = set()
         self._cancelled: set[str] = set()
@@ -101,6 +104,11 @@ class TaskChecker:
 
     def delayed(self, id: str, due: float) -> None:
         self._delayed[id] = due
+
+    def failed(self, id: str) -> None:
+        """Record a task or a delayed event whose only attempt has raised a definite error."""
+        self._failed.append(id)
+        self._events.failed(TOPIC, id)
 
     def cancelled(self, id: str) -> None:
         self._sim.sometimes("task.cancelled")
@@ -144,6 +152,9 @@ class TaskChecker:
             detail = {id: self._machine.get(id) for id in pending}
             self._sim.fail("liveness", "task.lost", f"unfinished: {detail}")
         self._machine.check()
+        for id in self._failed:
+            if (task := self._machine.get(id)) is not None:
+                self._fail("no_effect", f"{id} was enqueued despite a definite error: {task}")
         for id in self._due:
             if (task := self._machine.get(id)) is None:
                 self._fail("lost", f"{id} has disappeared")

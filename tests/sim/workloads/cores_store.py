@@ -176,7 +176,9 @@ class StoreWorkload(StoreUsers):
 
     def _increment(self, operation: IncrementOperation) -> None:
         counter, increment = operation.counter, Increment(operation.amount)
-        timeout = self._counter_chance.choice((SUFFICIENT_TIMEOUT, 2.0, 2.0))
+        timeout = self._impatience.timeout(
+            self._counter_chance.choice((SUFFICIENT_TIMEOUT, 2.0, 2.0))
+        )
 
         def begin(core: StoreCore, now: float) -> int:
             deadline = now + timeout
@@ -196,7 +198,9 @@ class StoreWorkload(StoreUsers):
         if self._sim.now >= self._stop:
             return
         callee = self._chance.choice(self._others)
-        timeout = self._chance.choice((0.02, 0.1, SUFFICIENT_TIMEOUT, 2.0))
+        timeout = self._impatience.timeout(
+            self._chance.choice((0.02, 0.1, SUFFICIENT_TIMEOUT, 2.0))
+        )
         wait = (
             0
             if self._chance.random() < 0.5

@@ -21,6 +21,7 @@ from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.checkers.auth import AuthChecker
 from tests.sim.layer import Layer
+from tests.sim.workloads.impatience import DEFINITE, Impatience
 
 REDIRECT = "https://shop.example"
 VERIFIER = "v" * 43
@@ -60,6 +61,7 @@ class AuthUsers:
         self._think = layer.config.logins_ns
         self._stop = layer.stop_ns
         self._chance: Random = process.random("users of accounts")
+        self._impatience = Impatience(layer, f"{process.name}.{process.boot}.accounts")
         # Leave the links unencrypted, because TLS would dominate the run time.
         node._kernel.keyring = Keyring((b"k" * 32,), "sim")
 
@@ -84,7 +86,12 @@ class AuthUsers:
             await self._auth.accounts.create(
                 "web", secret="", redirects=[REDIRECT], login_scopes=["read"]
             )
-        await self._auth.accounts.create(name, secret="", scopes=["read"])
+        timeout = self._impatience.timeout(5.0)
+        try:
+            await self._auth.accounts.create(name, secret="", scopes=["read"], timeout=timeout)
+        except DEFINITE:
+            self._checker.not_created(name)
+            raise
         self._checker.created(name)
 
     async def _next(self, login: Login | None) -> Login | None:

@@ -20,6 +20,7 @@ from microos.sync._lock import Lease
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
+from tests.sim.workloads.impatience import Impatience
 
 LIMITS = (1, 1, 2, limits.LOCK_OWNERS_MAX)
 """Owner limits for runs with shared locks. The last one makes the lock fully shared."""
@@ -75,6 +76,7 @@ class Users:
         self._chance: Random = process.random("users")
         self._kinds: Random = process.random("kinds of locks")
         self._timeout = TIMEOUT_RATIO * drawn.raft.election_timeout_max
+        self._impatience = Impatience(layer, f"{process.name}.{process.boot}.config")
         self._written = 0
 
     async def run(self) -> None:
@@ -107,7 +109,7 @@ class Users:
 
         async def act() -> None:
             operation.version = await self._node.config.set(
-                name, value, if_version=known, timeout=self._timeout
+                name, value, if_version=known, timeout=self._impatience.timeout(self._timeout)
             )
 
         await self._record(operation, act)
@@ -124,7 +126,7 @@ class Users:
 
     async def _lock(self, client: str, name: str) -> None:
         operation = self._begin(Operation("lock", client, name, self._sim.now))
-        wait = self._chance.choice((0.0, self._timeout))
+        wait = self._impatience.timeout(self._chance.choice((0.0, self._timeout)))
 
         sync, ttl, limit = self._node.sync, self._drawn.ttl, 1
         lock = sync.lock(name, wait=wait, ttl=ttl)

@@ -6,6 +6,7 @@ at any time after its TTL has passed, because log time stands still while there 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count
 from math import inf
 
@@ -13,10 +14,11 @@ from msgspec.structs import replace
 
 from microos._base.types import RandomSource
 from microos._node.node import Node
-from microos.errors import ConflictError, MicroosError, UnavailableError
+from microos.errors import MicroosError
 from microos.kv._bucket import Bucket
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.sim.checkers.linearizability import Step, first_impossible
+from tests.sim.workloads.impatience import DEFINITE
 
 KEYS = ("a", "b", "c")
 
@@ -42,15 +44,21 @@ class DurableHistory:
         self.succeeded_ns = 0
         """When the last successful write started."""
 
-    async def run(self, node: Node, chance: RandomSource, stop_ns: float = inf) -> None:
-        """Run operations sequentially until `stop_ns`."""
+    async def run(
+        self,
+        node: Node,
+        chance: RandomSource,
+        stop_ns: float = inf,
+        shorten: Callable[[float], float] = lambda timeout: timeout,
+    ) -> None:
+        """Run operations sequentially until `stop_ns`, passing their timeouts through `shorten`."""
         bucket, clock = node.kv.bucket("durable", int, durable=True), node._kernel.runtime.clock
         while True:
             await clock.sleep_until(clock.now() + 2 * THINK * chance.random())
             if self._sim.now >= stop_ns:
                 return
             try:
-                await self._act(bucket, chance.choice(KEYS), chance)
+                await self._act(bucket, chance.choice(KEYS), chance, shorten)
             except MicroosError:
                 self._sim.sometimes("durable.failed")
 
@@ -64,13 +72,15 @@ class DurableHistory:
             self._saw(version, value)
         return value, version
 
-    async def _act(self, bucket: Bucket[int], key: str, chance: RandomSource) -> None:
+    async def _act(
+        self, bucket: Bucket[int], key: str, chance: RandomSource, shorten: Callable[[float], float]
+    ) -> None:
         kind = chance.choice(("read", "read", "put", "expiring", "delete", "swap", "update"))
         found, version = await self.read(bucket, key) if kind in ("read", "swap") else (None, 0)
         if kind == "read":
             return
         steps, value, begun = self._steps[key], next(self._values), self._sim.now
-        timeout = chance.choice((0.05, 2.0, 2.0))
+        timeout = shorten(chance.choice((0.05, 2.0, 2.0)))
         # The step stays open-ended if the process dies or the outcome is unknown.
         own = len(steps)
         steps.append(Step(begun=begun, leaves=None if kind == "delete" else value, label=kind))
@@ -94,7 +104,7 @@ class DurableHistory:
                     await bucket.put(key, value, if_version=version, timeout=timeout)
                 case _:
                     await bucket.update(key, change, initial=0, ttl=inf, timeout=timeout)
-        except (ConflictError, UnavailableError):
+        except DEFINITE:
             steps[own] = Step(begun=begun, ended=begun)  # The write had no effect.
             raise
         steps[own] = replace(steps[own], ended=self._sim.now)

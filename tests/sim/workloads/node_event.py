@@ -7,6 +7,7 @@ all events, which exercises writing and reading chunk files and fetching them fr
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -23,6 +24,7 @@ from tests.sim.checkers.events import EventChecker
 from tests.sim.layer import Layer
 from tests.sim.swarm import EventWorkloadConfig
 from tests.sim.workloads.event import GROUP, PATTERN, TOPIC, Order, draw_order
+from tests.sim.workloads.impatience import Impatience
 
 RETRY_DELAY = 0.1
 """Seconds before a failed operation is retried."""
@@ -79,6 +81,7 @@ class EventUsers:
         """The time after which no handler kills its process."""
         self._slow_ns = layer.config.slow_ns
         self._chance: Random = process.random("users of events")
+        self._impatience = Impatience(layer, f"{process.name}.{process.boot}.events")
 
     def subscribe(self, service: Service) -> None:
         """Declare the handler."""
@@ -116,7 +119,11 @@ class EventUsers:
             order = draw_order(self._chance, is_quiet=self._sim.now >= self._tail)
             key = f"k{self._chance.randrange(events.keys)}"
             id = f"{self._process.name}.{self._process.boot}.{number}"
-            await self._repeat(lambda: topic.publish(order, key=key, id=id))  # noqa: B023
+            publish = partial(topic.publish, order, key=key, id=id)
+            if await self._impatience.fails_definitely(publish):
+                self._checker.failed(TOPIC, id)
+                continue
+            await self._repeat(publish)
             self._checker.acknowledged(TOPIC, id)
         await self._sleep(1.0)
         expected = self._checker.kept(PATTERN)

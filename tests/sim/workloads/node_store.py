@@ -200,7 +200,7 @@ class StoreWorkload(StoreUsers):
             await self._call()
 
     async def _call(self) -> None:
-        timeout = self._chance.choice((0.1, SUFFICIENT_TIMEOUT, 2.0))
+        timeout = self._impatience.timeout(self._chance.choice((0.1, SUFFICIENT_TIMEOUT, 2.0)))
         operation = CallOperation(0, self._process, "", self._sim.now, timeout)
         self._call_checker.began(operation)
         number, response = operation.number, None

@@ -22,6 +22,7 @@ from microos.testing._sim.simulation import SECOND, exponential
 from tests.sim.application import ApplicationProcess
 from tests.sim.checkers.tasks import SCHEDULE, TICK_SECONDS, TOPIC, TaskChecker
 from tests.sim.layer import Layer
+from tests.sim.workloads.impatience import Impatience
 
 WORK = remote("shop.work", returns=str)
 
@@ -39,6 +40,7 @@ class TaskUsers:
         self._think_ns = layer.config.tasks_ns
         self._stop = layer.stop_ns
         self._chance = process.random("tasks")
+        self._impatience = Impatience(layer, f"{process.name}.{process.boot}.tasks")
 
     def declare(self, service: Service) -> None:
         checker, chance, application = self._checker, self._chance, self._process.application
@@ -77,11 +79,18 @@ class TaskUsers:
         kind = chance.choice(("event", "cancel", "cancel", "repeat", "retry", "ignore"))
         if kind == "event":
             due = self._process.clock.wall() + delay
-            await self._repeat(partial(node.event.topic(TOPIC).publish, id, id=id, at=due))
+            publish = partial(node.event.topic(TOPIC).publish, id, id=id, at=due)
+            if await self._impatience.fails_definitely(publish):
+                checker.failed(id)
+                return
+            await self._repeat(publish)
             checker.delayed(id, due)
             return
         timeout = chance.choice((0.5, 5.0))
         enqueue = partial(node.tasks.enqueue, WORK, id, due, id=id, at=due, timeout=timeout)
+        if await self._impatience.fails_definitely(enqueue):
+            checker.failed(id)
+            return
         await self._repeat(enqueue)
         checker.enqueued(id, due)
         await self._sleep(chance.choice((0.0, delay, chance.uniform(0.0, 2.0))))

@@ -15,6 +15,7 @@ from microos.errors import MicroosError
 from microos.testing._sim.simulation import exponential
 from tests.sim.layer import Layer
 from tests.sim.swarm import StoreWorkloadConfig
+from tests.sim.workloads.impatience import Impatience
 from tests.sim.workloads.store_history import SUFFICIENT_TIMEOUT, KvOperation
 
 
@@ -37,6 +38,7 @@ class StoreUsers:
         self._store = store
         self._process = process
         self._chance = chance
+        self._impatience = Impatience(layer, f"{process}.store")
         self._known: dict[bytes, int] = {}
         """The latest known version of each key, or 0 if it has no value."""
 
@@ -44,7 +46,7 @@ class StoreUsers:
         """Return the next operation of a client."""
         kind = self._chance.choice(b"ppppaaaao")
         key = b"%c%d" % (kind, self._chance.randrange(self._store.keys))
-        timeout = self._chance.choice((SUFFICIENT_TIMEOUT, 2.0))
+        timeout = self._impatience.timeout(self._chance.choice((SUFFICIENT_TIMEOUT, 2.0)))
         operation = KvOperation(0, "get", key, f"{self._process}.{client}", self._sim.now, timeout)
         dice = self._chance.randrange(10)
         if kind == ord("a"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos.errors import ConflictError, MicroosError, UnavailableError
+from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
 from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of
 from tests.sim.swarm import StoreWorkloadConfig
@@ -93,7 +93,7 @@ def outcome_of(error: MicroosError) -> str:
     """Classify an error by what it implies about the operation's effect."""
     if isinstance(error, ConflictError):
         return "conflict"
-    return "unavailable" if isinstance(error, UnavailableError) else "uncertain"
+    return "unavailable" if isinstance(error, UnavailableError | RejectedError) else "uncertain"
 
 
 def place_of(key: bytes) -> tuple[int, bytes]:
