@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 from functools import wraps
 from itertools import count
 from typing import Any
@@ -10,7 +13,7 @@ import pydantic
 import pytest
 
 import microos
-from tests.behavior.app import App
+from tests.behavior.app import PATIENCE, App
 from tests.current_node import forget_open_nodes
 
 SERIAL = count()
@@ -149,3 +152,53 @@ async def test_invalidation_also_discards_a_load_in_progress(app: App, how: str)
     await change(2)
     await app.gather(load_slowly, change_meanwhile)
     assert [await price("book"), await price("pen")] == [3, 3 if how == "clear" else 1]
+
+
+async def test_def_handlers_that_time_out_cause_no_stampede(app: App) -> None:
+    shop = microos.Service("shop")
+    loads: list[str] = []
+    errors: list[microos.UncertainError] = []
+    may_finish = threading.Event()
+
+    @microos.cached(ttl=60.0, timeout=10 * PATIENCE)
+    def report() -> int:
+        loads.append("report")
+        may_finish.wait(PATIENCE)
+        return 1
+
+    @shop.rpc
+    def page() -> int:
+        try:
+            return report()
+        except microos.UncertainError as error:
+            errors.append(error)
+            raise
+
+    async def impatient() -> None:
+        with suppress(microos.UncertainError, microos.UnavailableError):
+            await node.call(page, timeout=0.3)
+
+    async def patient() -> int:
+        return await node.call(page, timeout=PATIENCE)
+
+    async def finish_load() -> None:
+        await app.sleep(0.2)  # Callers that aren't waiting by then merely weaken the test.
+        may_finish.set()
+
+    async def until(condition: Callable[[], object]) -> object:
+        await impatient()  # On a busy machine, a call may expire before its handler starts.
+        return condition()
+
+    forget_open_nodes()
+    node = await app.open(shop)
+    try:
+        await app.eventually(lambda: until(lambda: loads))
+        errors.clear()
+        await app.eventually(lambda: until(lambda: errors or len(loads) > 1))
+        assert loads == ["report"]
+
+        # The loader has timed out too, so one of the patient callers takes over.
+        assert await app.gather(patient, patient, finish_load) == [1, 1, None]
+        assert len(loads) <= 2
+    finally:
+        may_finish.set()

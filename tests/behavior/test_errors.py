@@ -1,11 +1,13 @@
 """An error accurately describes what happened to the caller's own request."""
 
 import threading
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import pydantic
@@ -24,7 +26,7 @@ from microos import (
     UncertainError,
 )
 from microos.router import Policy, Retry
-from tests.behavior.app import App
+from tests.behavior.app import PATIENCE, App
 
 MISSING = microos.remote("mailer.send", returns=None)
 MISSING_STREAM = microos.remote("mailer.tail", yields=int)
@@ -301,3 +303,30 @@ async def test_an_applications_rejections_arrive_as_themselves_across_hops(app: 
             await node.call(buy, 2, hops)
         assert closed.value.until == 9
     assert "microos" not in VALIDATED_IN  # The name of the node's thread.
+
+
+async def test_an_update_whose_function_outlasts_its_timeout_is_not_written_later(app: App) -> None:
+    node = await app.open()
+    counter = node.config.value("counter", int)
+    await counter.set(0)
+
+    def slow(number: int) -> int:
+        time.sleep(0.3)
+        return number + 1
+
+    async def impatient(update: Any) -> None:
+        try:
+            await update(slow, timeout=0.1)
+        except microos.UnavailableError:
+            assert await update(int) == 0  # It is queued behind the slow function.
+        except microos.UncertainError:
+            pass
+
+    for update in (
+        counter.update,
+        partial(node.kv.bucket("memory", int).update, "counter", initial=0),
+        partial(node.kv.bucket("durable", int, durable=True).update, "counter", initial=0),
+    ):
+        # The patient updates keep the key contended, and lend a shared write their deadline.
+        patient = partial(update, int, timeout=PATIENCE)
+        await app.gather(patient, partial(impatient, update), patient)

@@ -23,6 +23,7 @@ import microos
 from microos import blocking
 from microos._admin import registry
 from microos._admin.operations.event import publish_batch
+from microos._base import limits
 from microos._base.limits import KEY_SIZE
 from microos._portal.proxy import handle_of
 from microos._security.keyring import format_key
@@ -254,6 +255,17 @@ def test_an_invalid_event_is_rejected_with_the_name_of_its_attribute(
     assert response.status_code == 422
     assert response.json()["error"]["message"].startswith(f"{name}: ")
     assert read(client, topic="never") == []
+
+
+def test_a_batch_that_is_rejected_halfway_is_reported_as_uncertain(
+    client: TestClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "EVENT_MAX", 100)
+    events = [{**REQUIRED, "type": "halfway"}, {**REQUIRED, "type": "large", "data": "x" * 200}]
+    response = client.post("/events", json=events, headers={"content-type": BATCH})
+
+    assert "only the first 1 of 2 events" in response.json()["error"]["message"]
+    assert len(read(client, topic="halfway")) == 1
 
 
 @pytest.mark.parametrize(("stored", "status"), [(0, 503), (1, 504)])

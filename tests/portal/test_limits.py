@@ -13,7 +13,7 @@ import pytest
 
 import microos
 from microos import aio, blocking, testing
-from microos._base import forks, limits
+from microos._base import forks, limits, shared_state
 from microos._base.types import Address
 from microos._net.system import SystemNetwork
 from microos._portal import threads
@@ -79,6 +79,28 @@ def test_an_unresponsive_node_is_reported(monkeypatch: pytest.MonkeyPatch) -> No
         with pytest.raises(microos.UnavailableError, match="did not respond within"):
             node.statistics()
         release.set()
+
+
+def test_a_request_that_has_started_is_not_reported_as_unavailable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    started = threading.Event()
+    release = threading.Event()
+
+    def change() -> None:
+        started.set()
+        release.wait(60.0)
+
+    def time_out_once_started(*arguments: object, timeout: float) -> bool:
+        return not started.wait(60.0)
+
+    with blocking.open(settings=microos.Settings.local()) as node, monkeypatch.context() as patch:
+        patch.setattr(shared_state, "wait_unlocked", time_out_once_started)
+        try:
+            with pytest.raises(microos.UncertainError, match="may take effect"):
+                node._front_end.run_now(change)  # type: ignore[attr-defined]
+        finally:
+            release.set()
 
 
 def test_application_cancellation_wins_over_a_lost_lock() -> None:

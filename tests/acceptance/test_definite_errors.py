@@ -1,0 +1,151 @@
+"""An operation that takes several steps or attempts never denies the effect of an earlier one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+from microos._base import limits
+from microos._node.node import Node
+from microos.errors import NoQuorumError, UnavailableError, UncertainError
+from microos.service import Service
+from tests.acceptance import test_untrusted_auth, test_untrusted_resources
+from tests.acceptance.test_admission import SETTINGS
+from tests.acceptance.test_kv import ready
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim]
+
+
+def fail_after(patch: pytest.MonkeyPatch, owner: object, method: str, successes: int) -> None:
+    """Make a method raise `NoQuorumError` once it has been called `successes` times."""
+    original = getattr(owner, method)
+    remaining = [original] * successes
+
+    async def call(*arguments: Any, **options: Any) -> Any:
+        if not remaining:
+            raise NoQuorumError("nothing was written")
+        return await remaining.pop()(*arguments, **options)
+
+    patch.setattr(owner, method, call)
+
+
+def lose_responses(patch: pytest.MonkeyPatch, node: Node, endpoint: str) -> None:
+    """Let a node's calls to an endpoint run, but report that no response arrived."""
+    attempt: Callable[..., Any] = node._kernel.calls.attempt
+
+    async def call(node_id: str, name: str, *arguments: Any, **options: Any) -> Any:
+        response = await attempt(node_id, name, *arguments, **options)
+        if name == endpoint:
+            raise UncertainError("no response arrived")
+        return response
+
+    patch.setattr(node._kernel.calls, "attempt", call)
+
+
+def test_put_many_admits_the_batches_before_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        things: Any = cluster[0].kv.bucket("things", int)
+        monkeypatch.setattr(limits, "KV_BULK_BYTES", 1)
+        fail_after(monkeypatch, things._driver, "run_on_path", 1)
+
+        with pytest.raises(UncertainError) as raised:
+            await things.put_many({"a": 1, "b": 2})
+        assert raised.value.facts["keys"] == ("b",)
+
+    run_cluster(scenario, 1)
+
+
+def test_a_lock_request_that_arrives_after_its_cancellation_is_undone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        node = cluster[0]
+        assert node._kernel.log.group is not None
+        consensus = node._kernel.log.group.sessions._consensus
+        submit = consensus.submit
+        resumed = trio.Event()
+        delayed: list[Any] = []
+
+        async def delay(command: Any, deadline: float) -> bytes:
+            if b"earlier" in command.body:
+                await resumed.wait()
+            elif b"ledger" in command.body and not delayed:
+                delayed.append(command)
+                raise UncertainError("no response arrived")
+            return await submit(command, deadline)
+
+        async def hold_earlier() -> None:
+            async with node.sync.lock("earlier", wait=60.0):
+                await trio.sleep_forever()
+
+        monkeypatch.setattr(consensus, "submit", delay)
+        cluster.start_soon(hold_earlier)
+        await cluster.sleep(1.0)
+        with pytest.raises(UnavailableError):
+            async with node.sync.lock("ledger"):
+                pass
+        await cluster.sleep(1.0)
+        await submit(delayed[0], node._kernel.runtime.clock.now() + 1.0)
+        resumed.set()
+
+        async with node.sync.lock("ledger", wait=10.0):
+            pass
+
+    run_cluster(scenario, 1)
+
+
+def test_a_relayed_revocation_without_a_response_is_uncertain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await test_untrusted_auth.start(cluster, "read")
+        client = cluster[3]
+        token = await client.auth.token()
+        lose_responses(monkeypatch, client, "microos.auth.revoke")
+
+        with pytest.raises(UncertainError):
+            await client.auth.revoke(token, timeout=0.5)
+        assert await cluster[0].auth.introspect(token) is None
+
+    run_cluster(scenario, 4, settings=SETTINGS, first=0)
+
+
+def test_interrupted_remedies_for_dead_letters_are_uncertain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    service = Service("orders")
+
+    @service.on("order.*", group="shipping", durable=True, attempts=1)
+    async def ship(value: str) -> None:
+        raise RuntimeError("unlucky")
+
+    async def scenario(cluster: Cluster, orders: Node, operator: Node) -> None:
+        member = cluster[0]
+        for topic in ("order.paid", "order.placed", "order.sent", "order.shipped"):
+            await member.event.topic(topic).publish("poison")
+        await test_untrusted_resources.grant(member, orders, "microos:event:write")
+        await cluster.sleep(5.0)
+        letters = await member.event.dead_letters("shipping")
+
+        lose_responses(monkeypatch, orders, "microos.event.resolve")
+        with pytest.raises(UncertainError):
+            await orders.event.skip("shipping", letters[0].id, timeout=0.5)
+        assert len(await member.event.dead_letters("shipping")) == 3
+
+        for remedy in (
+            partial(member.event.discard, "shipping"),
+            partial(member.event.retry, "order.shipped"),
+        ):
+            with monkeypatch.context() as patch:
+                fail_after(patch, member.event._failures, "_execute", 1)
+                with pytest.raises(UncertainError, match="a later step failed"):
+                    await remedy()
+
+    test_untrusted_resources.run(scenario, ["event.read/order.*"], service)
