@@ -82,9 +82,11 @@ class UpdateUsers:
     async def run(self) -> None:
         """Start updates in bursts, so that some of them share a write, until `stop_ns`."""
         async with trio.open_nursery() as nursery:
-            while self._process.sim.now < self._stop:
+            while True:
                 pause = exponential(self._chance.getrandbits(64), THINK) / SECOND
                 await self._process.application.sleep(pause)
+                if self._process.sim.now >= self._stop:
+                    return
                 place = self._chance.choice(("memory", "durable", "config"))
                 for _ in range(self._chance.choice((1, 3))):
                     nursery.start_soon(self._append, place)
