@@ -19,6 +19,7 @@ EXEMPT = {
     "_base/clock.py": ("SystemClock", "the real clock; everything else takes a Clock"),
     "_net/system.py": ("*", "real sockets"),
     "_net/local.py": ("*", "real sockets of the command line"),
+    "_security/user_credential.py": ("*", "real files; the simulator passes its own key"),
     "_net/tls.py": ("*", "OpenSSL; its handshakes are random but have a constant size"),
     "_storage/system.py": ("*", "real files and the writing thread"),
     "_cluster/workers/siblings.py": ("*", "real processes and file locks"),

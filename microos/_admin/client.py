@@ -7,13 +7,18 @@
 
 The client sends one request at a time, and every blocking operation has a timeout. While a stream
 is open, the node sends heartbeats, and the client times out if the heartbeats stop. Errors raised
-on the node are re-raised in the client. If a cluster secret is provided, the client connects over
-TLS and verifies that the node holds the same secret.
+on the node are re-raised in the client.
+
+Requests carry tokens and passwords, so the constructor authenticates the node before there can be
+any: by the owner of a Unix socket, by TLS if a cluster secret is provided, and otherwise by the
+user credential (`_security/user_credential.py`).
 """
 
 from __future__ import annotations
 
+import os
 import socket
+import stat
 import threading
 import time
 from collections import deque
@@ -38,10 +43,19 @@ from microos._admin.frames import (
 from microos._admin.registry import operations
 from microos._base import limits
 from microos._base.hashing import label_hash
+from microos._base.platform import ROOT, peer_user_id
 from microos._base.types import DEFAULT_NODE, Address, parse_address
 from microos._net import wire
 from microos._net.local import NAME, sockets
-from microos._net.wire import Channel, FrameReader
+from microos._net.network import bind_channel
+from microos._net.wire import Channel, FrameReader, WrongClusterError
+from microos._security.user_credential import (
+    ADMISSION_ADVICE,
+    NO_PROOF,
+    NONCE_SIZE,
+    PROOF_SIZE,
+    UserCredential,
+)
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -87,15 +101,15 @@ class ControlClient(AbstractContextManager["ControlClient"]):
                 `DEFAULT_NODE`.
             cluster: The cluster label.
             timeout: Seconds to wait for the connection and for each response.
-            secret: The cluster secret, or None for an unencrypted connection. A node with a secret
-                accepts an unencrypted connection only if it arrives on the Unix socket from the
-                user who owns the node's process.
+            secret: The cluster secret. Without it, only the nodes of the current user can be
+                reached, and those that have a secret only through their Unix socket.
             token: The access token that authenticates the requests.
 
         Raises:
             RejectedError: If the address is malformed.
             SettingsError: If the secret is malformed.
-            UnauthorizedError: If the node has a different secret.
+            UnauthorizedError: If the node has a different secret, or belongs to another user.
+            RemoteProtocolError: If the peer isn't a microos node.
             UnavailableError: If no node is reachable at the address.
         """
         self.address = address or DEFAULT_NODE
@@ -108,13 +122,44 @@ class ControlClient(AbstractContextManager["ControlClient"]):
         self._head: bytes | None = b""
         plain = _connect(address, cluster, timeout, has_secret=secret is not None)
         self._socket: socket.socket | TlsSocket = plain
-        if secret is not None and plain.family != socket.AF_UNIX:
+        if plain.family != socket.AF_UNIX:  # `_connect` has checked the owner of a Unix socket.
             try:
-                self._socket = _start_tls(plain, address, cluster, secret)
+                if secret is None:
+                    self._challenge_node(plain, label_hash(cluster))
+                else:
+                    self._socket = _start_tls(plain, self.address, cluster, secret)
             except MicroosError:
                 plain.close()
                 raise
         self._send(wire.pack_preface(label_hash(cluster), wire.FLAG_CONTROL))
+
+    def _challenge_node(self, plain: socket.socket, label: int) -> None:
+        """Exchange proofs of the user credential, as the dialer in `_net/handshake.py` does."""
+        deadline = time.monotonic() + self.timeout
+
+        def receive(size: int) -> bytes:
+            data = b""
+            while len(data) < size:
+                data += self._receive(size - len(data), deadline)
+            return data
+
+        credential = UserCredential.of_this_process()
+        credential.refresh()
+        nonce = credential.nonce()
+        try:
+            binding = bind_channel(plain.getsockname(), plain.getpeername())
+            plain.sendall(wire.pack_preface(label, wire.FLAG_USER) + nonce)
+            if not wire.unpack_preface(receive(wire.PREFACE_SIZE), label) & wire.FLAG_USER:
+                raise _rejection_error(self.address, "plain")
+            session = (nonce, receive(NONCE_SIZE), binding)
+            if not credential.verify(receive(PROOF_SIZE), "acceptor", *session):
+                plain.sendall(NO_PROOF)
+                raise _rejection_error(self.address, "other_user")
+            plain.sendall(credential.prove("dialer", *session))
+        except WrongClusterError as error:
+            raise _rejection_error(self.address, "cluster") from error
+        except OSError as error:
+            raise self._closed_error(error) from error
 
     def __exit__(self, *_: object) -> None:
         self.close()
@@ -182,6 +227,12 @@ class ControlClient(AbstractContextManager["ControlClient"]):
 
     def _next_reply(self, deadline: float) -> ControlMessage:
         while not self._replies:
+            self._feed(self._receive(64 * limits.KIB, deadline))
+        return self._replies.popleft()
+
+    def _receive(self, size_max: int, deadline: float) -> bytes:
+        """Return at least one byte, or raise `UnavailableError`."""
+        while True:
             left = deadline - time.monotonic()
             if left <= 0:
                 raise UnavailableError(
@@ -191,15 +242,14 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             # Cap the timeout, because the operating system rejects very large values.
             self._socket.settimeout(min(left, 3600.0))
             try:
-                data = self._socket.recv(64 * limits.KIB)
+                data = self._socket.recv(size_max)
             except TimeoutError:
                 continue
             except OSError as error:
                 raise self._closed_error(error) from error
             if not data:
                 raise self._closed_error(None)
-            self._feed(data)
-        return self._replies.popleft()
+            return data
 
     def _feed(self, data: bytes) -> None:
         """Decode incoming bytes, skipping the preface that precedes a connection rejection."""
@@ -212,7 +262,7 @@ class ControlClient(AbstractContextManager["ControlClient"]):
                 data = data[wire.PREFACE_SIZE :]
         for channel, body in self._reader.feed(data):
             if channel is Channel.LINK:
-                raise _rejection_error(self.address, body)
+                raise _rejection_error(self.address, _reason_of(body))
             if channel is Channel.CONTROL:
                 self._replies.extend(self._assembler.feed(body))
 
@@ -339,14 +389,40 @@ def _connect_locally(path: Path, timeout: float) -> socket.socket:
     try:
         connected.settimeout(timeout)
         connected.connect(str(path))
-        return connected
+        owner = peer_user_id(connected)
+        if owner is None:
+            owner = path.stat().st_uid
+        is_trusted = _is_trusted_owner(owner, path)
     except OSError as error:
         connected.close()
         raise UnavailableError(
             f"cannot connect to a node at {path}: {error.strerror or error}; the socket is "
-            "accessible only to the user running the node, so other users must specify --node "
-            "HOST:PORT"
+            "accessible only to the user running the node, so other users need --node "
+            "HOST:PORT and the cluster secret"
         ) from error
+    if not is_trusted:
+        connected.close()
+        raise UnauthorizedError(
+            f"the socket {path} belongs to another user (UID {owner}), so nothing was sent to it; "
+            "if that is the node that you meant, run the command as that user",
+            reason="unauthenticated",
+        )
+    return connected
+
+
+def _is_trusted_owner(owner: int, path: Path) -> bool:
+    """Return whether the user who listens on a Unix socket may receive our credentials."""
+    if owner in (os.geteuid(), ROOT):
+        return True
+    if os.geteuid() != ROOT:
+        return False
+    # Root administers other users' nodes, and identifies them by their path. That means nothing if
+    # the path leads through a place such as /tmp, where anyone could have claimed the name.
+    for route in (path.absolute(), path.resolve()):
+        for entry in (route, *route.parents):
+            if entry.parent.stat().st_mode & stat.S_IWOTH and entry.lstat().st_uid != ROOT:
+                return False
+    return True
 
 
 def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) -> TlsSocket:
@@ -375,12 +451,22 @@ def _start_tls(plain: socket.socket, address: str, cluster: str, secret: str) ->
         raise SettingsError([f"secret: {error}"]) from error
 
 
-def _rejection_error(address: str, body: bytes) -> MicroosError:
-    """Return the error for a rejected connection, given the node's `[kind, reason]` frame."""
+def _reason_of(body: bytes) -> str:
+    """Return the reason in the `[kind, reason]` frame with which a node rejects a connection."""
     try:
         _, reason = msgspec.msgpack.decode(body, type=tuple[int, str])
     except msgspec.MsgspecError:
-        reason = "unreadable"
+        return "unreadable"
+    return reason
+
+
+def _rejection_error(address: str, reason: str) -> MicroosError:
+    if reason == "other_user":
+        return UnauthorizedError(
+            f"the node at {address} seems to belong to another user, so nothing was sent to it: "
+            f"{ADMISSION_ADVICE}",
+            reason="unauthenticated",
+        )
     if reason == "cluster":
         return RejectedError(
             f"the node at {address} belongs to a cluster with a different label; specify the "

@@ -39,6 +39,9 @@ IS_MACOS = sys.platform == "darwin"
 
 PROC = Path("/proc")
 
+ROOT = 0
+"""The user ID of root."""
+
 SOCKET_PATH_MAX = 103 if IS_MACOS else 107
 """The maximum length of a Unix socket's path, in bytes."""
 
@@ -128,6 +131,13 @@ def private_file(data: bytes) -> Iterator[str]:
             named.write(data)
             named.flush()
             yield named.name
+
+
+def temporary_directories() -> list[Path]:
+    """Return the temporary directories in which this user's processes can expect to meet."""
+    own = Path(os.environ.get("TMPDIR") or "/tmp")
+    # macOS sets TMPDIR for a login session, but not for cron or sudo.
+    return [Path("/tmp"), own] if IS_MACOS else [own]
 
 
 def raise_descriptor_limit() -> None:

@@ -189,11 +189,23 @@ class WorkerPortMissing(msgspec.Struct, frozen=True):
 
 
 class NoLocalSocket(msgspec.Struct, frozen=True):
-    """This node has no Unix socket, so even local admin commands need the cluster secret."""
+    """This node has no Unix socket, so even local admin commands have to use TCP."""
 
     _logged_as = ("info", "no_local_socket")
 
     reason: str
+
+
+class UserCredentialNotStored(msgspec.Struct, frozen=True):
+    """This node has no secret and nowhere to keep a credential, so it admits no other process."""
+
+    _logged_as = ("warning", "credential_not_stored")
+
+    directories: str
+    advice: str = (
+        "these directories can't be written to, or other users can access them; remove them, set "
+        "XDG_RUNTIME_DIR to a private directory, or set `data_dir` or MICROOS_SECRET"
+    )
 
 
 class DiskFull(msgspec.Struct, frozen=True):

@@ -24,10 +24,12 @@ from microos._cluster.admission.credentials import (
     obtain_credentials,
 )
 from microos._cluster.consensus.files import NodeFiles, OpenLog
+from microos._cluster.diagnostics import UserCredentialNotStored
 from microos._cluster.port import bind
 from microos._cluster.runtime import Runtime
 from microos._net.network import StreamListener, UdpSocket
 from microos._security.keyring import Keyring, parse_keys
+from microos._security.user_credential import UserCredential
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
 
@@ -55,6 +57,8 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     """The keys from the shared secret, if there is one."""
     credentials: MemberCredentials | None
     """This node's own keys, if the cluster uses join tokens."""
+    user_credential: UserCredential | None
+    """What peers must prove to have, if the cluster has neither a secret nor join tokens."""
     open_key_store: OpenKeyStore
     listeners: Sequence[StreamListener]
     udp: UdpSocket
@@ -147,6 +151,7 @@ async def open_local_node(
     if settings.client or settings.raft.observer:  # Several processes may share the settings.
         name = _unique_name(settings.name or service or role, runtime.host_name, suffix)
     secret = settings.secret
+    is_secured = secret is not None or credentials is not None
     return LocalNode(
         runtime=runtime,
         settings=settings,
@@ -160,10 +165,21 @@ async def open_local_node(
         remembered=remembered,
         shared_keyring=None if secret is None else Keyring(parse_keys(secret), settings.cluster),
         credentials=credentials,
+        user_credential=None if is_secured else _load_user_credential(runtime),
         open_key_store=open_key_store,
         listeners=[listener] if local is None else [listener, local],
         udp=udp,
     )
+
+
+def _load_user_credential(runtime: Runtime) -> UserCredential | None:
+    credential = runtime.user_credential
+    if credential is not None:
+        credential.refresh()
+        if not credential.is_shared:
+            tried = ", ".join(map(str, credential.runtime_directories))
+            runtime.observe("node", UserCredentialNotStored(tried))
+    return credential
 
 
 def _unique_name(role: str, host_name: str, suffix: str) -> str:

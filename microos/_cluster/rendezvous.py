@@ -140,6 +140,9 @@ class Tunnel:
             self._send(RelayKind.ACK, self._read, b"")
         return data
 
+    def channel_binding(self) -> str:
+        return "tunnel"  # It runs inside links, which only admitted nodes can use.
+
     def is_stalled(self) -> bool:
         return self._acknowledged < self._sent
 

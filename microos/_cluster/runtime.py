@@ -13,6 +13,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -25,6 +26,7 @@ from microos._base.types import RandomSource
 from microos._net.network import Network
 from microos._net.system import SystemNetwork
 from microos._portal.activity import LoopMonitor
+from microos._security.user_credential import UserCredential
 from microos._storage.disk import Disk
 
 
@@ -64,6 +66,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """The machine's name, which becomes part of generated node names."""
     pid: int = 0
     """The process ID, or 0 in the simulator."""
+    user_credential: UserCredential | None = None
+    """Identifies the user of this process. Only a simulated machine can do without one."""
 
 
 def system(
@@ -71,6 +75,7 @@ def system(
     disk: Disk,
     observe: Callable[[str, object], None],
     *,
+    data_dir: Path | None = None,
     is_shared: bool = False,
     is_worker: bool = False,
 ) -> Runtime:
@@ -78,6 +83,9 @@ def system(
 
     An exception in `observe` must not crash the node's tasks, so it is caught and counted under
     `observe.failures`. Only the first such exception is logged, with its traceback.
+
+    Args:
+        data_dir: The data directory through which this process shares the user credential.
     """
     counters: Counter[str] = Counter()
     # The first call to `now` replaces the method with a faster implementation, so call it before
@@ -115,4 +123,5 @@ def system(
         is_worker=is_worker,
         host_name=os.uname().nodename,
         pid=os.getpid(),
+        user_credential=UserCredential.of_this_process(data_dir),
     )

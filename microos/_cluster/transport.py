@@ -124,6 +124,7 @@ class NodeTransport:
             on_error=self._telemetry.internal_error,
             admit=self._admit,
             tls_factory=self._create_tls(),
+            user_credential=local.user_credential,
             is_registered=None if self._registered is None else self._registered.is_registered,
             timeouts=DerivedTimeouts(local.settings.raft.election_timeout_max),
         )
@@ -168,6 +169,7 @@ class NodeTransport:
             udp=None if local.is_untrusted else local.udp,
             links=self.links,
             keyring=self._keyring,
+            user_credential=local.user_credential,
             on_diagnostic=self._on_gossip_diagnostic,
             on_error=self._telemetry.internal_error,
         )
@@ -315,6 +317,9 @@ class NodeTransport:
                 self.paths.died(diagnostic.node_id)
             case MemberJoined() | MemberRestarted() | MemberRefuted():
                 self.links.reset_backoff(diagnostic.node_id)
+                if self._local.user_credential is not None:
+                    # A new process may have replaced deleted keys, and our datagrams need those.
+                    self._local.user_credential.refresh()
         self._telemetry.emit("gossip", diagnostic)
 
     async def _exit_as_duplicate(self, original: Address) -> None:

@@ -92,8 +92,8 @@ class ForeignTraffic(msgspec.Struct, frozen=True):
     """The kind of traffic.
 
     One of `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`. Encryption failures are
-    reported as `plain`, `encrypted` or `unauthenticated`. For datagrams, the value can also be
-    `unknown_key`, `forged` or `replayed`.
+    reported as `plain`, `encrypted` or `unauthenticated`, and a missing user credential as
+    `other_user`. For datagrams, the value can also be `unknown_key`, `forged` or `replayed`.
     """
 
 
@@ -152,7 +152,7 @@ class RejectionReporter:
     def foreign_connection(self, source: Address, what: str) -> None:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
-        if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
+        if what in ("unauthenticated", "plain", "encrypted", "other_user", "wrong_cluster"):
             self.reject(source, what)
         self.foreign(source, what)
 

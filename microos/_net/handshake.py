@@ -7,7 +7,14 @@
                      ◀───────────────────── frames …
 
 If the cluster has a secret, a TLS handshake comes first and protects all of these messages
-(`tls_stream.py`).
+(`tls_stream.py`). Otherwise, both ends first prove that they belong to the same user
+(`_security/user_credential.py`), and the connection stays unencrypted:
+
+      preface with FLAG_USER, nonce ──────▶
+                     ◀───────────────────── preface with FLAG_USER, nonce, proof
+      proof ──────────────────────────────▶                   (or zeros, if theirs was invalid)
+
+Each proof covers its sender's role, both nonces and the connection's two addresses.
 
 After reading the peer's `Hello`, the dialer decides whether to use the connection as a link, so
 dialing just to probe an address never disturbs an active link.
@@ -54,6 +61,7 @@ from microos._net.network import ByteStream
 from microos._net.tls_stream import TlsSession, TlsSessionFactory, start_tls
 from microos._net.wire import Channel, FrameReader
 from microos._security.keyring import DecryptionError
+from microos._security.user_credential import NO_PROOF, NONCE_SIZE, PROOF_SIZE, UserCredential
 from microos.errors import RemoteProtocolError
 
 CHUNK = 64 * limits.KIB
@@ -258,6 +266,8 @@ class HandshakeConnection:
         """The service name in the peer's certificate, or its node name if it has no service."""
         self.certified_key = b""
         """The public key in the peer's certificate."""
+        self.is_own_user = False
+        """Whether the dialer has proved that it has the user credential."""
         self.is_handed_over = False
         """Whether the stream now belongs to a data connection, or replaces another stream."""
         self.reader = FrameReader()
@@ -304,6 +314,61 @@ class HandshakeConnection:
             await self.start_tls(factory.dial(), clock)
         if is_registered is not None and not is_registered(self.certified_key):
             raise DecryptionError("the peer's key isn't registered", reason="unauthenticated")
+
+    async def challenge_acceptor(self, credential: UserCredential, label: int) -> Bye | None:
+        """Exchange proofs as the dialer, and return the reason if that fails.
+
+        The exceptions are those of `exchange_hellos`.
+        """
+        credential.refresh()
+        nonce = credential.nonce()
+        await self.stream.send_all(wire.pack_preface(label, wire.FLAG_USER) + nonce)
+        if not await self.read_preface(label) & wire.FLAG_USER:
+            # A node with a secret responds like this. We can't tell it from an impostor, which
+            # must not get to choose the reason.
+            return Bye("plain")
+        their_nonce = await self._receive_exactly(NONCE_SIZE)
+        proof = await self._receive_exactly(PROOF_SIZE)
+        session = (nonce, their_nonce, self.stream.channel_binding())
+        if not credential.verify(proof, "acceptor", *session):
+            await self.stream.send_all(NO_PROOF)
+            await self.first_bytes()  # Don't reset the connection before the peer has noticed.
+            return Bye("other_user")
+        await self.stream.send_all(credential.prove("dialer", *session))
+        return None
+
+    async def challenge_dialer(self, credential: UserCredential, label: int) -> None:
+        """Exchange proofs as the acceptor, after reading a preface with `FLAG_USER`.
+
+        Raises:
+            DecryptionError: If the dialer doesn't have the credential.
+            trio.BrokenResourceError: If the connection closes first.
+        """
+        their_nonce = await self._receive_exactly(NONCE_SIZE)
+        credential.refresh()
+        nonce = credential.nonce()
+        session = (their_nonce, nonce, self.stream.channel_binding())
+        preface = wire.pack_preface(label, wire.FLAG_USER)
+        await self.stream.send_all(preface + nonce + credential.prove("acceptor", *session))
+        if not credential.verify(await self._receive_exactly(PROOF_SIZE), "dialer", *session):
+            raise DecryptionError("the peer belongs to another user", reason="other_user")
+        self.is_own_user = True
+
+    async def read_preface(self, label: int) -> int:
+        """Return the flags of the peer's next preface, or raise like `exchange_hellos`."""
+        head = await self.first_bytes()
+        if not head:
+            raise trio.BrokenResourceError("the peer closed the connection without responding")
+        return unpack_first_bytes(head, label)
+
+    async def _receive_exactly(self, size: int) -> bytes:
+        data = b""
+        while len(data) < size:
+            part = await self.stream.receive_some(size - len(data))
+            if not part:
+                raise trio.BrokenResourceError("the connection closed during the handshake")
+            data += part
+        return data
 
     async def message(self) -> LinkMessage:
         """Return the next link message.
@@ -356,20 +421,28 @@ class HandshakeConnection:
 
 
 async def exchange_hellos(
-    connection: HandshakeConnection, label: int, me: Hello, flags: int = 0
+    connection: HandshakeConnection,
+    label: int,
+    me: Hello,
+    credential: UserCredential | None = None,
+    flags: int = 0,
 ) -> Hello | Bye:
     """Send our `Hello` on an outbound connection, and return the peer's `Hello` or `Bye`.
+
+    Args:
+        credential: What both ends must prove to have first, if the cluster has no secret.
 
     Raises:
         WrongClusterError: If the peer belongs to another cluster.
         RemoteProtocolError: If the peer isn't a microos node.
         trio.BrokenResourceError: If the peer closes the connection.
     """
+    if credential is not None:
+        rejection = await connection.challenge_acceptor(credential, label)
+        if rejection is not None:
+            return rejection
     await connection.stream.send_all(wire.pack_preface(label, flags) + link_frame(me))
-    head = await connection.first_bytes()
-    if not head:
-        raise trio.BrokenResourceError("the peer closed the connection without responding")
-    unpack_first_bytes(head, label)
+    await connection.read_preface(label)
     response = await connection.message()
     if not isinstance(response, Hello | Bye):
         raise RemoteProtocolError(f"expected Hello or Bye, got {type(response).__name__}")

@@ -10,7 +10,8 @@ There is one link per pair of processes, and each process is identified by its n
 
 Invalid input, whether from a browser, a port scanner, another cluster or a peer with corrupted
 memory, never reaches other components: the error is counted and the connection is closed. If a
-`tls_factory` is given, every connection uses TLS except the CLI's Unix socket.
+`tls_factory` is given, every connection uses TLS except the CLI's Unix socket. If a
+`user_credential` is given, the same connections must prove that they have it.
 
 The number of concurrent inbound handshakes is limited. When the limit is reached, the source
 address with the most pending handshakes has its oldest handshake dropped, so a connection flood
@@ -63,6 +64,7 @@ from microos._net.resumption import Watchdogs
 from microos._net.tls_stream import TlsError, TlsSessionFactory
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import DecryptionError
+from microos._security.user_credential import UserCredential
 from microos.errors import RemoteProtocolError
 
 HANDSHAKE_TIMEOUT = 2.0
@@ -112,6 +114,7 @@ class LinkManager:
             yet, and returns the response. Pass None if the cluster doesn't use join tokens.
         tls_factory: Creates the TLS session for each connection. Pass None if the cluster has no
             secret.
+        user_credential: Admits the processes of this node's user, if the cluster has no secret.
         is_registered: Returns whether a public key belongs to an admitted machine. If this is
             given, anyone can sign a certificate, so only its key identifies a peer.
     """
@@ -133,6 +136,7 @@ class LinkManager:
     admit: Callable[[Hello, bytes], str]
     on_admission: Callable[[HandshakeConnection], Awaitable[LinkMessage]] | None = None
     tls_factory: TlsSessionFactory | None = None
+    user_credential: UserCredential | None = None
     is_registered: Callable[[bytes], bool] | None = None
     timeouts: DerivedTimeouts = field(default_factory=DerivedTimeouts)
 
@@ -401,13 +405,16 @@ class LinkManager:
                     await connection.start_tls(self.tls_factory.accept(), self.clock, head)
                     head = await connection.first_bytes()
                 flags = unpack_first_bytes(head, self.label)
+                if flags & wire.FLAG_USER and self.user_credential is not None:
+                    await connection.challenge_dialer(self.user_credential, self.label)
+                    flags = await connection.read_preface(self.label)
                 if flags & wire.FLAG_ADMISSION and self.on_admission is not None:
                     response = await self.on_admission(connection)
                     if isinstance(response, Bye):
                         self.reports.reject(source, response.reason)
                     reply = link_frame(response)
                 else:
-                    self._require_tls(connection, flags)
+                    self._require_authentication(connection, flags)
                 if not (reply or flags & (wire.FLAG_CONTROL | wire.FLAG_PROBE)):
                     link, reply = await self._respond_to_hello(connection)
             except WrongClusterError:
@@ -416,8 +423,8 @@ class LinkManager:
             except DecryptionError as error:
                 self.reports.foreign_connection(source, error.reason)
                 rejected = True  # On a TLS connection, an alert has already been sent.
-                if error.reason == "plain":
-                    reply = wire.pack_preface(self.label) + link_frame(Bye("plain"))
+                if error.reason in ("plain", "other_user"):
+                    reply = wire.pack_preface(self.label) + link_frame(Bye(error.reason))
             except RemoteProtocolError:
                 what = describe_foreign(head)
                 self.reports.foreign_connection(source, what)
@@ -436,14 +443,18 @@ class LinkManager:
         elif flags & wire.FLAG_PROBE and self.on_probe is not None:
             await self.on_probe(connection)
 
-    def _require_tls(self, connection: HandshakeConnection, flags: int) -> None:
-        """Reject plaintext if the cluster has a secret, except for commands on the Unix socket.
+    def _require_authentication(self, connection: HandshakeConnection, flags: int) -> None:
+        """Reject a peer that has proved nothing, except for commands on the Unix socket.
 
         Raises:
             DecryptionError: If the connection isn't allowed.
         """
         is_control = bool(flags & wire.FLAG_CONTROL)
-        if self.tls_factory is None or (is_control and connection.stream.peer == LOCAL):
+        if is_control and connection.stream.peer == LOCAL:
+            return
+        if self.user_credential is not None and not connection.is_own_user:
+            raise DecryptionError("expected a proof of the peer's user", reason="other_user")
+        if self.tls_factory is None:
             return
         if connection.certified_node is None:
             raise DecryptionError("expected TLS, got a plaintext connection", reason="plain")
@@ -537,7 +548,9 @@ class LinkManager:
         is_kept = False
         try:
             await connection.secure_outbound(self.tls_factory, self.clock, self.is_registered)
-            response = await exchange_hellos(connection, self.label, self.me())
+            response = await exchange_hellos(
+                connection, self.label, self.me(), self.user_credential
+            )
             # There must be no trio checkpoint after this point. Otherwise, another task could add a
             # link between our check for an existing link and the call to `_link`.
             if isinstance(response, Bye):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import os
 import socket
-import stat
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -23,6 +22,7 @@ from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
 from microos._base.platform import SOCKET_PATH_MAX
 from microos._base.types import DEFAULT_NODE
+from microos._security.user_credential import is_private, make_private
 
 NAME = "control.sock"
 
@@ -146,9 +146,7 @@ def private_directory(socket_name: str = "") -> Path:
     for directory in _candidates():
         if socket_name and not _fits(directory / socket_name):
             continue
-        with suppress(OSError):
-            directory.mkdir(mode=0o700, exist_ok=True)
-        if _is_private(directory):
+        if make_private(directory):
             return directory
     raise PermissionError(
         f"{_candidates()[-1]} cannot be created, is accessible to other users, or leaves no room "
@@ -158,7 +156,7 @@ def private_directory(socket_name: str = "") -> Path:
 
 def _private_directories() -> list[Path]:
     """Return the existing private directories, in order of preference."""
-    return [directory for directory in _candidates() if _is_private(directory)]
+    return [directory for directory in _candidates() if is_private(directory)]
 
 
 def _candidates() -> list[Path]:
@@ -172,12 +170,3 @@ def _candidates() -> list[Path]:
 
 def _fits(socket_path: Path) -> bool:
     return len(os.fsencode(socket_path)) <= SOCKET_PATH_MAX
-
-
-def _is_private(directory: Path) -> bool:
-    try:
-        found = directory.lstat()
-    except OSError:
-        return False
-    is_open = found.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not is_open

@@ -18,6 +18,11 @@ LOCAL = Address("local", 0)
 """The peer address of a Unix socket connection (`_net/local.py`)."""
 
 
+def bind_channel(*socket_addresses: tuple[str, int]) -> str:
+    """Return the channel binding of a TCP connection, given both of its ends in any order."""
+    return " ".join(sorted(str(Address(*each[:2])) for each in socket_addresses))
+
+
 class UdpSocket(Protocol):
     """A bound datagram socket."""
 
@@ -40,6 +45,15 @@ class ByteStream(Protocol):
     """A bidirectional connection, for at most one reading and one writing task at a time."""
 
     peer: Address
+
+    def channel_binding(self) -> str:
+        """Return a name on which both ends agree, and which no other open connection has.
+
+        Whoever forwards a connection has two of them, so its ends then disagree.
+
+        Raises:
+            trio.BrokenResourceError: If the connection is broken.
+        """
 
     async def send_all(self, data: Buffer) -> None:
         """Send all of `data`.

@@ -1,7 +1,7 @@
 """Tests the TCP path to another node on a connection of its own, which never becomes a link.
 
     prober                                        target
-      connect, TLS ─────────────────────────────▶
+      connect, authenticate ────────────────────▶
       preface with FLAG_PROBE, Hello ───────────▶
                           ◀────────────────────── preface, Hello    (or Bye)
       PathProbe, padded ────────────────────────▶ may dial the address in the prober's Hello
@@ -65,7 +65,7 @@ ProbeOutcome = Literal[
 - `other_node`: something other than the expected node responded.
 """
 
-_AUTHENTICATION_FAILURES = ("plain", "identity", "unregistered", "revoked", "service")
+_AUTHENTICATION_FAILURES = ("plain", "other_user", "identity", "unregistered", "revoked", "service")
 
 
 class TcpProbe(msgspec.Struct, frozen=True, array_like=True):
@@ -93,7 +93,9 @@ async def probe_tcp(
             connection = HandshakeConnection(await links.network.dial(address))
             outcome = "stalled"
             await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
-            hello = await exchange_hellos(connection, links.label, links.me(), wire.FLAG_PROBE)
+            hello = await exchange_hellos(
+                connection, links.label, links.me(), links.user_credential, wire.FLAG_PROBE
+            )
             if isinstance(hello, Bye):
                 return TcpProbe("secret" if hello.reason in _AUTHENTICATION_FAILURES else "reset")
             if node_id not in (None, hello.node_id) or links.rejection_reason(hello, connection):

@@ -55,6 +55,7 @@ from microos._net.handshake import (
 )
 from microos._net.network import ByteStream, Network
 from microos._net.tls_stream import TlsSessionFactory
+from microos._security.user_credential import UserCredential
 from microos.errors import RemoteProtocolError
 
 IDLE_BEFORE_PROBE = 10.0
@@ -199,6 +200,7 @@ class LinkTable(Protocol):
     network: Network
     timeouts: DerivedTimeouts
     tls_factory: TlsSessionFactory | None
+    user_credential: UserCredential | None
     is_registered: Callable[[bytes], bool] | None
     counters: Counter[str]
 
@@ -223,7 +225,7 @@ async def dial_beside_link(
     connection = HandshakeConnection(await links.network.dial(address))
     cleanup.callback(connection.abort)
     await connection.secure_outbound(links.tls_factory, links.clock, links.is_registered)
-    hello = await exchange_hellos(connection, links.label, links.me())
+    hello = await exchange_hellos(connection, links.label, links.me(), links.user_credential)
     if (
         isinstance(hello, Bye)
         or hello.node_id != node_id

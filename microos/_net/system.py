@@ -28,8 +28,9 @@ import trio
 
 from microos._base import limits, platform
 from microos._base.forks import close_in_children
+from microos._base.platform import ROOT
 from microos._base.types import Address
-from microos._net.network import LOCAL, Buffer
+from microos._net.network import LOCAL, Buffer, bind_channel
 
 DATAGRAMS_PER_WAKE = 64
 """Maximum datagrams read per wake-up, so that a burst doesn't starve other tasks."""
@@ -49,9 +50,6 @@ _PROPAGATED_ERRNOS = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK, errno.EMFILE, e
 
 LOOKUPS_MAX = 4
 """Maximum threads per process that look up one name, including those of nodes that have closed."""
-
-ROOT = 0
-"""The user ID of root."""
 
 UNACKNOWLEDGED_MAX = 2
 """Consecutive TCP retransmissions or window probes after which a connection is stalled."""
@@ -116,6 +114,12 @@ class SystemStream:
             platform.try_socket_option(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._sock = sock
         self.peer = peer
+
+    def channel_binding(self) -> str:
+        try:
+            return bind_channel(self._sock.getsockname(), self._sock.getpeername())
+        except OSError as error:
+            raise trio.BrokenResourceError(f"the connection is closed: {error}") from error
 
     async def send_all(self, data: Buffer) -> None:
         # Send before yielding, to save one event loop iteration of latency.

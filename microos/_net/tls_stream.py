@@ -206,6 +206,9 @@ class TlsStream:
                     pass
         await self._stream.aclose()
 
+    def channel_binding(self) -> str:
+        return self._stream.channel_binding()
+
     def is_stalled(self) -> bool:
         return self._stream.is_stalled()
 

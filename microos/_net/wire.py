@@ -14,9 +14,13 @@ A datagram's payload is a single MessagePack array of gossip messages, which may
 | 25 | … | payload |
 | end | 16 or 4 | the AES-256-GCM tag, or for plaintext the CRC-32 of header and payload |
 
+Without a secret, the payload starts with a proof of the sender's user
+(`_security/user_credential.py`).
+
 A stream starts with an 8-byte preface in the same format as the first 8 bytes above. Flag 2
-requests a control connection, flag 4 requests admission (`_cluster/admission/admission.py`), and
-flag 16 starts a path probe (`path_probe.py`). The preface is followed by frames:
+requests a control connection, flag 4 requests admission (`_cluster/admission/admission.py`),
+flag 16 starts a path probe (`path_probe.py`), and flag 32 starts an exchange of proofs, after which
+the stream starts over (`handshake.py`). The preface is followed by frames:
 
 | offset | size | field |
 |---|---|---|
@@ -59,6 +63,7 @@ FLAG_CONTACT = 8
 FLAG_CONTROL = 2
 FLAG_ADMISSION = 4
 FLAG_PROBE = 16
+FLAG_USER = 32
 FLAG_SKIPPABLE = 2
 
 _HEAD = struct.Struct("!2sBBIBQQ")
@@ -128,7 +133,7 @@ class Datagram(msgspec.Struct, frozen=True, gc=False):
     counter: int
     payload: bytes
     is_contact: bool = False
-    """Whether this is a replay guard challenge or response. Such packets are always encrypted."""
+    """Whether this is a replay guard challenge or response."""
 
 
 def pack_datagram(
@@ -141,11 +146,12 @@ def pack_datagram(
     is_contact: bool = False,
 ) -> bytes:
     """Encode a packet, encrypting it if there is a keyring and appending a CRC otherwise."""
+    flags = FLAG_CONTACT if is_contact else 0
     if keyring is not None:
-        flags = FLAG_ENCRYPTED | (FLAG_CONTACT if is_contact else 0)
+        flags |= FLAG_ENCRYPTED
         head = _HEAD.pack(MAGIC, VERSION, flags, label, keyring.primary_id, sender, counter)
         return head + keyring.encrypt(sender, counter, head, payload)
-    body = _HEAD.pack(MAGIC, VERSION, 0, label, 0, sender, counter) + payload
+    body = _HEAD.pack(MAGIC, VERSION, flags, label, 0, sender, counter) + payload
     return body + _CRC.pack(crc32(body))
 
 
@@ -172,17 +178,18 @@ def unpack_datagram(data: bytes, label: int, keyring: Keyring | None = None) -> 
         raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
     if encrypted != (key != 0) or sender == 0:
         raise RemoteProtocolError(f"invalid datagram header (key ID {key})")
+    is_contact = bool(flags & FLAG_CONTACT)
     if keyring is None:
         if encrypted:
             raise DecryptionError(
                 "expected a plaintext datagram, got an encrypted one", reason="encrypted"
             )
-        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4])
+        return Datagram(BootId(sender), counter, data[limits.DATAGRAM_HEADER : -4], is_contact)
     if not encrypted:
         raise DecryptionError("expected an encrypted datagram, got plaintext", reason="plain")
     head, rest = data[: limits.DATAGRAM_HEADER], data[limits.DATAGRAM_HEADER :]
     payload = keyring.decrypt(key, BootId(sender), counter, head, rest)
-    return Datagram(BootId(sender), counter, payload, bool(flags & FLAG_CONTACT))
+    return Datagram(BootId(sender), counter, payload, is_contact)
 
 
 def pack_preface(label: int, flags: int = 0) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import Path
 
 import trio
 
@@ -35,5 +36,5 @@ async def open_through_directory(
             f"no node of this user responds in {path}; start the application that uses this data "
             "directory, or set MICROOS_NODE to a node's HOST:PORT"
         ) from error
-    async with reopen(member=address)(make_adapter) as node:
+    async with reopen(member=address, member_dir=Path(path))(make_adapter) as node:
         yield node

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import math
 from collections.abc import (
     AsyncIterable,
@@ -648,14 +649,19 @@ class Node(Handle):
         the token is empty and all HTTP API requests are denied. An untrusted client has a different
         token, which is valid only for the processes of its own machine.
         """
-        import hmac  # Imported lazily, because few applications need it.
-
-        keyring, local = self._kernel.keyring, self._kernel.local
-        if keyring:
-            key = keyring.first
-        else:  # The cluster ID is public, so it suffices only where nothing else is protected.
-            key = local.credentials.private if local.credentials else local.cluster_id
-        return hmac.digest(key, b"microos http 1", "sha256").hex() if key else ""
+        local = self._kernel.local
+        purpose = b"microos http 1"
+        if self._kernel.keyring is not None:
+            key = self._kernel.keyring.first
+        elif local.credentials is not None:
+            key = local.credentials.private
+        elif local.cluster_id:
+            # A simulated machine has no user, and no port on which to serve the API.
+            key = local.user_credential.http_key() if local.user_credential else b"simulated"
+            purpose += local.cluster_id  # Each of the user's clusters has a token of its own.
+        else:
+            return ""
+        return hmac.digest(key, purpose, "sha256").hex()
 
     @property
     def cluster(self) -> str:

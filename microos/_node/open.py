@@ -21,6 +21,7 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import trio
@@ -144,12 +145,14 @@ def opener(
     *,
     may_share: bool = True,
     member: str = "",
+    member_dir: Path | None = None,
 ) -> Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]:
     """Validate the arguments of `open`, and return a function that opens the node.
 
     Args:
         may_share: Whether the application's other processes may share the node's directory.
         member: The node that a client without seeds joins. Defaults to MICROOS_NODE.
+        member_dir: The data directory in which `member` was found.
     """
     for service in services:
         if not isinstance(service, Service):
@@ -167,6 +170,7 @@ def opener(
         chosen = settings.replace(**given)
     was_networked = (settings or chosen)._is_networked
     must_connect, key_store = False, None
+    credential_dir = member_dir or chosen.data_dir  # A client's settings lose their `data_dir`.
     if chosen.client:
         must_connect = not chosen.seeds and chosen.join_token is None
         if chosen.join_token is not None and chosen.data_dir is not None:
@@ -194,7 +198,15 @@ def opener(
     check_system()
     report = _make_observer(observe)
     return partial(
-        _open_system, chosen, report, services, middleware, must_connect, may_share, key_store
+        _open_system,
+        chosen,
+        report,
+        services,
+        middleware,
+        must_connect,
+        may_share,
+        key_store,
+        credential_dir,
     )
 
 
@@ -227,6 +239,7 @@ async def _open_system(  # det: closed by its own `async with`
     must_connect: bool,
     may_share: bool,
     key_store: OpenKeyStore | None,
+    credential_dir: Path | None,
     make_adapter: AdapterFactory,
 ) -> AsyncIterator[Node]:
     if not trio.lowlevel.in_trio_run():
@@ -253,6 +266,7 @@ async def _open_system(  # det: closed by its own `async with`
             clock,
             disk or MemoryDisk().attach(),
             observe,
+            data_dir=credential_dir,
             is_shared=is_shared,
             is_worker=may_share and _is_worker_with_fixed_ports(settings),
         )
@@ -410,7 +424,7 @@ async def _run_member(
             observe(source, event)
 
     clock = SystemClock()
-    runtime = system(clock, disk, observe_once, is_shared=True)
+    runtime = system(clock, disk, observe_once, data_dir=settings.data_dir, is_shared=True)
     async with open_in_runtime(runtime, settings, stop=True, has_socket=True, role=role) as member:
         clock.spawn = member._kernel.tasks.spawn
         await body(member._kernel)

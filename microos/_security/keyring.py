@@ -48,7 +48,7 @@ class DecryptionError(RemoteProtocolError):
     """The data was not encrypted or authenticated with one of this cluster's keys.
 
     `reason` is `plain`, `encrypted` (this node has no key), `unknown_key`, `forged`,
-    `exposed` (a revoked member knows the key) or `unauthenticated`.
+    `exposed` (a revoked member knows the key), `unauthenticated` or `other_user`.
     """
 
     reason = "forged"

@@ -287,7 +287,7 @@ class TokenCodec:
         now, issuer = self._wall(), self._issuer()
         key_expiry = _expiry_of(self._signing_key(key_id, token))
         if (origin := claims.cluster or claims.iss) != issuer:
-            raise _foreign_token(origin, issuer)
+            raise _foreign_token(origin)
         if claims.exp + LEEWAY <= now:
             raise invalid_token("expired", "it has expired")
         if key_expiry <= now:
@@ -359,7 +359,7 @@ class TokenCodec:
             claims = claims_of(token)
             origin = claims.get("cluster") or claims["iss"]
         if origin != issuer:
-            return _foreign_token(origin, issuer, kind)
+            return _foreign_token(origin, kind)
         return invalid_token("forged", reason, kind)
 
     def _confirmed_scopes(self, token: str) -> frozenset[str]:
@@ -411,7 +411,8 @@ def invalid_token(
 
 
 def _foreign_token(
-    origin: object, issuer: str, kind: type[UnauthorizedError] = UnauthorizedError
+    origin: object, kind: type[UnauthorizedError] = UnauthorizedError
 ) -> UnauthorizedError:
-    reason = f"it was issued by {origin!r:.100}, but this cluster is {issuer!r}"
+    # Anyone can provoke this error, so it doesn't name this cluster's own issuer, or ID.
+    reason = f"it was issued by {origin!r:.100}, but this cluster is a different issuer"
     return invalid_token("foreign", reason, kind)

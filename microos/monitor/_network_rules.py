@@ -64,6 +64,7 @@ CAUSES = {
 
 _HANDSHAKE_FAILURES = {
     "unauthenticated": "a wrong secret or cluster label",
+    "other_user": "that it runs as another user, whom only a shared secret can admit",
     "plain": "a missing secret",
     "encrypted": "a secret that only one side has",
     "wrong_cluster": "a wrong cluster label",

@@ -32,10 +32,11 @@ from microos._cluster.statistics import NodeStatistics, QueueStatistics
 from microos._net.handshake import Hello
 from microos._net.links import LinkManager
 from microos._net.network import Network, StreamListener
-from microos._net.system import LocalListener
+from microos._net.system import LocalListener, SystemNetwork
 from microos._net.tls import TlsContext
 from microos._security.access import Authorizer
 from microos._security.keyring import Keyring
+from microos._security.user_credential import UserCredential
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import SecretsMode
@@ -477,6 +478,7 @@ async def serving(
             Keyring((key,), label), label=label, name="a", node=me.node_id, entropy=os.urandom
         )
     errors: list[Exception] = []
+    is_real = isinstance(network, SystemNetwork)
     links = LinkManager(
         lambda: me,
         label=label_hash(label),
@@ -491,6 +493,7 @@ async def serving(
         on_control=node.server.serve,
         admit=lambda hello, key: "",
         tls_factory=tls_factory,
+        user_credential=UserCredential.of_this_process() if is_real and key is None else None,
     )
     listeners: list[StreamListener] = [listener]
     if has_socket:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import pytest
@@ -63,9 +64,11 @@ class ForeignServer:
     """A server for another protocol, which reads one chunk and responds with fixed bytes."""
 
     def __init__(self, response: bytes) -> None:
-        self._socket = socket.create_server(("127.0.0.1", 0))
+        # On a Unix socket, the client sends its request without a handshake.
+        self._directory = TemporaryDirectory(prefix="microos-")
+        self.address = f"{self._directory.name}/socket"
+        self._socket = socket.create_server(self.address, family=socket.AF_UNIX)
         self._response = response
-        self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
 
@@ -80,6 +83,7 @@ class ForeignServer:
     def close(self) -> None:
         self._thread.join()
         self._socket.close()
+        self._directory.cleanup()
 
 
 async def test_values_are_returned_unchanged() -> None:

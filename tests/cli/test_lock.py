@@ -8,6 +8,7 @@ import socket
 import subprocess
 import threading
 import time
+from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 import pytest
@@ -65,7 +66,10 @@ def test_the_command_does_not_get_the_cluster_secret(
 @pytest.mark.slow
 def test_the_command_exits_before_the_lock_of_a_suspended_node_is_free() -> None:
     ttl = 4.0
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    with (
+        TemporaryDirectory(prefix="microos-") as directory,
+        socket.create_server(f"{directory}/socket", family=socket.AF_UNIX) as server,
+    ):
 
         def grant_and_hang() -> None:
             connection, _ = server.accept()
@@ -75,10 +79,9 @@ def test_the_command_exits_before_the_lock_of_a_suspended_node_is_free() -> None
 
         connections: list[socket.socket] = []
         threading.Thread(target=grant_and_hang, daemon=True).start()
-        host, port = server.getsockname()
         started = time.monotonic()
         with (
-            ControlClient(f"{host}:{port}", cluster="local", timeout=5.0) as client,
+            ControlClient(server.getsockname(), cluster="local", timeout=5.0) as client,
             pytest.raises(UnavailableError),
         ):
             lock.hold(client, "ledger", ["sleep", "60"], ttl=ttl, wait=None)

@@ -20,7 +20,9 @@ from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.types import BootId
 from microos._net import wire
+from microos._net.network import bind_channel
 from microos._net.wire import Channel
+from microos._security.user_credential import NONCE_SIZE, PROOF_SIZE, UserCredential
 from microos.errors import LimitError, MicroosError, NoQuorumError, RejectedError
 from tests.proc.processes import (
     CLUSTER,
@@ -163,9 +165,24 @@ def connected(node: Process) -> Iterator[socket.socket]:
         yield stream
 
 
-def response_to(node: Process, *sent: bytes) -> bytes:
+def prove_user(stream: socket.socket) -> None:
+    """Get past the admission check, so that the node reads what follows."""
+    credential = UserCredential.of_this_process()
+    credential.refresh()
+    nonce = credential.nonce()
+    stream.sendall(wire.pack_preface(LABEL, wire.FLAG_USER) + nonce)
+    with stream.makefile("rb") as reader:
+        reply = reader.read(wire.PREFACE_SIZE + NONCE_SIZE + PROOF_SIZE)
+    their_nonce = reply[wire.PREFACE_SIZE : -PROOF_SIZE]
+    binding = bind_channel(stream.getsockname(), stream.getpeername())
+    stream.sendall(credential.prove("dialer", nonce, their_nonce, binding))
+
+
+def response_to(node: Process, *sent: bytes, is_admitted: bool = False) -> bytes:
     """Send `sent` on a new connection, and return everything received until it closes."""
     with connected(node) as stream:
+        if is_admitted:
+            prove_user(stream)
         response = b""
         try:
             for data in sent:
@@ -211,7 +228,7 @@ def test_foreign_bytes_close_only_their_connection(single_node: Process) -> None
 def test_malformed_frame_closes_only_its_connection(single_node: Process, frame: bytes) -> None:
     before = counted(single_node, "malformed")
 
-    response_to(single_node, wire.pack_preface(LABEL), frame)
+    response_to(single_node, wire.pack_preface(LABEL), frame, is_admitted=True)
 
     assert eventually(lambda: counted(single_node, "malformed") > before, "it is counted")
     assert single_node.status()["ready"]
@@ -220,7 +237,9 @@ def test_malformed_frame_closes_only_its_connection(single_node: Process, frame:
 def test_malformed_control_frame_gets_an_error_response(single_node: Process) -> None:
     control = wire.pack_preface(LABEL, wire.FLAG_CONTROL)
 
-    response = response_to(single_node, control, wire.pack_frame(Channel.CONTROL, b"\xc1"))
+    response = response_to(
+        single_node, control, wire.pack_frame(Channel.CONTROL, b"\xc1"), is_admitted=True
+    )
 
     assert b"ProtocolError" in response
     assert single_node.status()["ready"]

@@ -1,8 +1,8 @@
 """Carries out the gossip core's effects: sends datagrams and frames, dials, and reports events.
 
-Datagrams are encrypted if the node has a keyring. Undecryptable and replayed datagrams
-(`replay_guard.py`) are dropped and counted, and the drops are reported at most once a minute per
-source.
+Datagrams are encrypted if the node has a keyring, and otherwise carry a proof of its user. Forged
+and replayed datagrams (`replay_guard.py`) are dropped and counted, and the drops are reported at
+most once a minute per source.
 
 Sending never blocks: a datagram that can't be sent immediately is dropped, as is a frame that can't
 be queued. `turn` is therefore synchronous, and is called after every input. Only dials and writes
@@ -36,6 +36,7 @@ from microos._net.links import LinkManager
 from microos._net.network import UdpSocket
 from microos._net.wire import Channel, Datagram, WrongClusterError, pack_datagram, unpack_datagram
 from microos._security.keyring import DecryptionError, Keyring
+from microos._security.user_credential import PROOF_SIZE, UserCredential
 from microos._storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
@@ -61,6 +62,9 @@ from microos.gossip.outbox import DialRequest
 MEMBER_FILE_INTERVAL = 10.0
 """The minimum number of seconds between writes of the member file."""
 
+CREDENTIAL_INTERVAL = 1.0
+"""The minimum number of seconds between reads of the user credential that datagrams can cause."""
+
 ECHO_PREFIX = b"\xc1echo"
 """Starts the payload of a UDP probe. No MessagePack value starts with this byte."""
 
@@ -85,6 +89,7 @@ class GossipDriver:
     """None on an untrusted client, whose core only holds its own entry and never joins."""
     links: LinkManager
     keyring: Keyring | None = None
+    user_credential: UserCredential | None = None
     on_diagnostic: Callable[[object], None]
     on_error: Callable[[str, Exception], None]
 
@@ -94,6 +99,7 @@ class GossipDriver:
         self.on_change: Callable[[], None] = do_nothing
         self.on_echo: Callable[[bytes, Address], None] = do_nothing
         self._counter = 0
+        self._next_credential_read = -inf
         self.members: tuple[GossipMember, ...] = self.core.members()
         """An immutable snapshot of every known member, as of the last turn."""
         self._gossiped = self.members
@@ -153,6 +159,8 @@ class GossipDriver:
     def _datagram(self, data: bytes, source: Address) -> None:
         try:
             packet = unpack_datagram(data, self.label, self.keyring)
+            if self.user_credential is not None:
+                packet = self._verify_user(self.user_credential, packet, source)
         except WrongClusterError:
             self._drop(source, "wrong_cluster")
             return
@@ -162,7 +170,7 @@ class GossipDriver:
         except RemoteProtocolError:
             self._drop(source, "foreign")
             return
-        if self.keyring is None:
+        if self.keyring is None and self.user_credential is None:  # Only in the simulator.
             self._packet(packet, source)
             return
         verdict = self._replay_guard.receive(packet, source)
@@ -172,6 +180,24 @@ class GossipDriver:
             self.send_datagram(verdict.contact, source, is_contact=True)
         for taken in verdict.accepted:
             self._packet(*taken)
+
+    def _verify_user(
+        self, credential: UserCredential, packet: Datagram, source: Address
+    ) -> Datagram:
+        """Return a packet without its proof, or raise `DecryptionError` if that is invalid."""
+        assert self.udp is not None
+        proof = packet.payload[:PROOF_SIZE]
+        packet = replace(packet, payload=packet.payload[PROOF_SIZE:])
+        message = ("datagram", source, self.udp.address, packet)
+        if credential.verify(proof, *message):
+            return packet
+        # The sender may have started after our keys were deleted, and have generated new ones.
+        if self._clock.now() >= self._next_credential_read:
+            self._next_credential_read = self._clock.now() + CREDENTIAL_INTERVAL
+            credential.refresh()
+            if credential.verify(proof, *message):
+                return packet
+        raise DecryptionError("the sender belongs to another user", reason="other_user")
 
     def _packet(self, packet: Datagram, source: Address) -> None:
         """Handle a packet that has passed authentication."""
@@ -188,11 +214,14 @@ class GossipDriver:
         self.core.receive_batch(messages, sender, self._clock.now())
 
     def send_datagram(self, payload: bytes, to: Address, *, is_contact: bool = False) -> None:
+        assert self.udp is not None
         self._counter += 1
+        if self.user_credential is not None:
+            plain = Datagram(self.boot, self._counter, payload, is_contact)
+            payload = self.user_credential.prove("datagram", self.udp.address, to, plain) + payload
         packet = pack_datagram(
             self.label, self.boot, self._counter, payload, self.keyring, is_contact=is_contact
         )
-        assert self.udp is not None
         self.udp.send(packet, to)
 
     def _drop(self, source: Address, what: str) -> None:

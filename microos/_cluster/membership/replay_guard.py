@@ -1,4 +1,4 @@
-"""Protects encrypted datagrams against replay attacks.
+"""Protects authenticated datagrams against replay attacks.
 
 A sliding window detects replays once the receiver knows the sender's current packet counter, but a
 freshly started node has no such state. The receiver therefore accepts a sender's packets only after
@@ -11,7 +11,7 @@ that response. Packets that arrive during the handshake are buffered until it co
       response 17, challenge 23 ──────▶   a is alive: accept the Ping
            ◀─────────────────────────── Ack, response 23
 
-The exchange uses *contacts*, which are encrypted datagrams flagged with `wire.FLAG_CONTACT`. Their
+The exchange uses *contacts*, which are datagrams flagged with `wire.FLAG_CONTACT`. Their
 24-byte payload holds the receiver's boot ID, a response and a challenge, with 0 meaning none.
 Replaying a recorded response has no effect, because it matches only a challenge issued by an
 earlier process. A node responds to every challenge, since the response reveals no secrets.

@@ -20,6 +20,7 @@ import trio
 from microos._base.types import Address, is_ip_address, is_loopback, is_remote_ip, parse_address
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
+from microos._security.user_credential import ADMISSION_ADVICE
 from microos.gossip.members import MemberState
 from microos.gossip.reconnect import SEEDS_MAX, JoinOutcome, Seed
 
@@ -197,6 +198,8 @@ class SeedResolver:
                     "the peer requires the cluster secret; set MICROOS_SECRET, or "
                     "MICROOS_JOIN_TOKEN if the cluster uses join tokens"
                 )
+            case "rejected:other_user":
+                return f"the peer seems to belong to another user: {ADMISSION_ADVICE}"
             case "rejected:other_cluster":
                 return (
                     "the peer belongs to a separately bootstrapped cluster; choose one cluster to "

@@ -9,6 +9,7 @@ import trio
 
 from microos._cluster.runtime import Runtime
 from microos._node.node import Node
+from microos._security.user_credential import UserCredential
 from microos._storage.memory import MemoryDisk
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
@@ -82,6 +83,8 @@ class NodeMachine(SimulatedMachine):
     def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
         super().__init__(sim, number, machine_clock)
         self.ip = f"10.0.0.{number + 1}"
+        self.user_key = b""
+        """The user credential of the next process. Without one, a node admits everyone."""
         self.process: SimulatedProcess | None = None
         self.node: Node | None = None
         """The current process's node, or None if it hasn't been opened yet."""
@@ -100,6 +103,9 @@ class NodeMachine(SimulatedMachine):
     def runtime(self, process: SimulatedProcess, observe: Callable[[str, object], None]) -> Runtime:
         """Return the simulated runtime for a node in this process."""
         self.memory_disk.before = self._before
+        credential = None
+        if self.user_key:
+            credential = UserCredential((), None, process.entropy, self.user_key)
         return Runtime(
             clock=process.clock,
             random=process.random,
@@ -108,6 +114,7 @@ class NodeMachine(SimulatedMachine):
             disk=self.memory_disk.attach(),
             observe=observe,
             simulates_data_path=self.has_data_path,
+            user_credential=credential,
         )
 
     async def wait(self, delay: int) -> None:

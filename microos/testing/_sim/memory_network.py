@@ -36,7 +36,7 @@ import trio
 from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.types import Address
-from microos._net.network import Buffer
+from microos._net.network import Buffer, bind_channel
 
 Gate = Callable[[Callable[[], object]], None]
 """A callable that runs a function immediately, later or never, to model a running, paused or dead
@@ -480,7 +480,8 @@ class MemoryStream:
 
     can_send_nowait = True
 
-    def __init__(self, host: MemoryHost, peer: Address) -> None:
+    def __init__(self, host: MemoryHost, address: Address, peer: Address) -> None:
+        self._address = address
         self.peer = peer
         self.host = host
         self.closed = False
@@ -521,6 +522,9 @@ class MemoryStream:
         if self.closed:
             raise trio.ClosedResourceError("the stream was closed")
         return self._in.read(max_bytes)
+
+    def channel_binding(self) -> str:
+        return bind_channel(*((end.host, end.port) for end in (self._address, self.peer)))
 
     def is_stalled(self) -> bool:
         return not (self._out.is_passable() and self._in.is_passable())
@@ -572,7 +576,7 @@ def pair(
     a: MemoryHost, b: MemoryHost, at_a: Address, at_b: Address
 ) -> tuple[MemoryStream, MemoryStream]:
     """Return the two ends of a new connection."""
-    ours, theirs = MemoryStream(a, at_b), MemoryStream(b, at_a)
+    ours, theirs = MemoryStream(a, at_a, at_b), MemoryStream(b, at_b, at_a)
     forward, backward = _Direction(ours, theirs), _Direction(theirs, ours)
     ours._out, ours._in = forward, backward
     theirs._out, theirs._in = backward, forward
