@@ -809,9 +809,9 @@ class Settings(Section, frozen=True, kw_only=True):
     secret: _Secret = None
     """The cluster secret, which encrypts and authenticates all traffic. Generate a secret with
     `microos keygen` and pass it in the MICROOS_SECRET environment variable. The secret is required
-    unless `bind` is a loopback address, and is never printed. To rotate secrets, specify a
-    comma-separated list: the first is used for encryption, and all of them are accepted for
-    decryption.
+    unless `bind` is a loopback address, and is never printed. Without it, a node admits only
+    processes of the user who started it. To rotate secrets, specify a comma-separated list: the
+    first is used for encryption, and all of them are accepted for decryption.
     """
 
     join_token: _Secret = None

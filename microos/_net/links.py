@@ -23,7 +23,7 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field
 
 import trio
 
@@ -89,7 +89,7 @@ ACCEPT_BACKOFF = 0.1
 """Seconds to wait after a failed accept."""
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(eq=False, repr=False, kw_only=True)
 class LinkManager:
     """Manages all of a node's connections to its peers.
 
@@ -119,8 +119,7 @@ class LinkManager:
             given, anyone can sign a certificate, so only its key identifies a peer.
     """
 
-    me: Callable[[], Hello]
-    _: KW_ONLY
+    me: Callable[[], Hello] = field(kw_only=False)
     label: int
     clock: Clock
     random: RandomSource

@@ -647,7 +647,8 @@ class Node(Handle):
 
         The `microos console` command prints this token. Until the node has identified its cluster,
         the token is empty and all HTTP API requests are denied. An untrusted client has a different
-        token, which is valid only for the processes of its own machine.
+        token, which is valid only for the processes of its own machine. Without a cluster secret,
+        the token comes from a random key in the user's private temporary directory.
         """
         local = self._kernel.local
         purpose = b"microos http 1"

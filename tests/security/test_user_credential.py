@@ -158,7 +158,7 @@ def test_the_api_token_is_random_and_errors_hide_the_cluster_id(machine: Machine
     with machine.node(data_dir=data_dir) as node:
         token = node.http_token
         cluster_id = node.statistics().cluster
-        with pytest.raises(UnauthorizedError) as refusal:
+        with pytest.raises(UnauthorizedError) as denial:
             node.auth.verify("eyJhbGciOiJFUzI1NiIsImtpZCI6IngifQ.eyJpc3MiOiJ4In0.AAAA")
     with machine.node() as other_cluster:
         assert other_cluster.http_token != token
@@ -167,7 +167,7 @@ def test_the_api_token_is_random_and_errors_hide_the_cluster_id(machine: Machine
     with machine.node(data_dir=data_dir) as node:
         assert node.statistics().cluster == cluster_id
         assert node.http_token != token
-    assert cluster_id not in str(refusal.value)
+    assert cluster_id not in str(denial.value)
 
 
 def received_from_command(listener: socket.socket, address: str, reply: bytes) -> bytes:
