@@ -44,7 +44,7 @@ from microos._net.diagnostics import (
 )
 from microos._net.handshake import Hello
 from microos._net.links import LinkManager
-from microos._net.tls_stream import TlsSessionFactory
+from microos._net.network import TlsSessionFactory
 from microos._net.wire import Channel
 from microos._security.access import Authorizer
 from microos.errors import RemoteProtocolError, StorageError

@@ -1,9 +1,10 @@
-"""Diagnostic events about links, and the result of a dial."""
+"""Diagnostic events about links, and the ways in which a dial can end."""
 
 from collections import Counter, deque
 from collections.abc import Callable
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -113,6 +114,10 @@ LinkDiagnostic = (
     | ForeignTraffic
     | FilesExhausted
 )
+
+
+class TlsError(trio.BrokenResourceError):
+    """The TLS data is invalid, or the peer rejected our certificate."""
 
 
 class DialResult(msgspec.Struct, frozen=True):

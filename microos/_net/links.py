@@ -41,6 +41,7 @@ from microos._net.diagnostics import (
     LinkLost,
     LinkUp,
     RejectionReporter,
+    TlsError,
 )
 from microos._net.handshake import (
     Bye,
@@ -57,11 +58,16 @@ from microos._net.handshake import (
     unpack_first_bytes,
 )
 from microos._net.link import PeerLink
-from microos._net.network import LOCAL, ByteStream, Network, StreamListener
+from microos._net.network import (
+    LOCAL,
+    ByteStream,
+    Network,
+    StreamListener,
+    TlsSessionFactory,
+)
 from microos._net.outbox import FrameQueue
 from microos._net.peer import Peer
 from microos._net.resumption import Watchdogs
-from microos._net.tls_stream import TlsError, TlsSessionFactory
 from microos._net.wire import Channel, WrongClusterError
 from microos._security.keyring import DecryptionError
 from microos._security.user_credential import UserCredential

@@ -113,6 +113,28 @@ class PollableStream(ByteStream, Protocol):
         """
 
 
+class TlsSession(Protocol):
+    """One side of a sans-I/O TLS connection; see `tls.OpenSslSession`."""
+
+    peer: str
+    service: str
+    key: bytes
+
+    def feed(self, data: bytes) -> None: ...
+    def data_to_send(self) -> bytes: ...
+    def do_handshake(self) -> bool: ...
+    def read(self, size_max: int) -> bytes | None: ...
+    def write(self, data: Buffer) -> None: ...
+    def end(self) -> None: ...
+
+
+class TlsSessionFactory(Protocol):
+    """Creates TLS sessions; see `tls.TlsContext`."""
+
+    def dial(self) -> TlsSession: ...
+    def accept(self) -> TlsSession: ...
+
+
 class StreamListener(Protocol):
     """A listening socket."""
 

@@ -22,6 +22,7 @@ import trio
 
 from microos._base.types import Address, NodeId
 from microos._net import wire
+from microos._net.diagnostics import TlsError
 from microos._net.handshake import (
     HOST_LENGTH,
     Bye,
@@ -33,7 +34,6 @@ from microos._net.handshake import (
     link_frame,
 )
 from microos._net.links import MUTUAL_REJECTIONS, LinkManager
-from microos._net.tls_stream import TlsError
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 

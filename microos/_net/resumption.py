@@ -53,8 +53,7 @@ from microos._net.handshake import (
     exchange_hellos,
     link_frame,
 )
-from microos._net.network import ByteStream, Network
-from microos._net.tls_stream import TlsSessionFactory
+from microos._net.network import ByteStream, Network, TlsSessionFactory
 from microos._security.user_credential import UserCredential
 from microos.errors import RemoteProtocolError
 

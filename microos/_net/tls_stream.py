@@ -10,13 +10,14 @@ is safe because a TLS 1.3 read never requires a write. The stream is unusable af
 
 from __future__ import annotations
 
-from typing import Protocol, cast
+from typing import cast
 
 import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
-from microos._net.network import Buffer, ByteStream, PollableStream
+from microos._net.diagnostics import TlsError
+from microos._net.network import Buffer, ByteStream, PollableStream, TlsSession
 from microos._security.keyring import DecryptionError
 from microos.errors import RemoteProtocolError
 
@@ -25,32 +26,6 @@ CHUNK = 64 * limits.KIB
 
 CLOSE_TIMEOUT = 1.0
 """Seconds allowed for sending the close_notify alert."""
-
-
-class TlsError(trio.BrokenResourceError):
-    """The TLS data is invalid, or the peer rejected our certificate."""
-
-
-class TlsSession(Protocol):
-    """One side of a sans-I/O TLS connection; see `tls.OpenSslSession`."""
-
-    peer: str
-    service: str
-    key: bytes
-
-    def feed(self, data: bytes) -> None: ...
-    def data_to_send(self) -> bytes: ...
-    def do_handshake(self) -> bool: ...
-    def read(self, size_max: int) -> bytes | None: ...
-    def write(self, data: Buffer) -> None: ...
-    def end(self) -> None: ...
-
-
-class TlsSessionFactory(Protocol):
-    """Creates TLS sessions; see `tls.TlsContext`."""
-
-    def dial(self) -> TlsSession: ...
-    def accept(self) -> TlsSession: ...
 
 
 async def start_tls(

@@ -21,6 +21,7 @@ from microos._base.clock import Clock
 from microos._base.urls import redact_urls
 from microos.discovery._discovery import Instance
 from microos.errors import MicroosError, UnavailableError
+from microos.router._explain import rank
 from microos.router._pick import Candidate
 from microos.router._view import EndpointView, RoutedAttempt
 from microos.rpc.messages import LoadReport
@@ -72,8 +73,6 @@ class SelectedInstance:
     @cached_property
     def instances(self) -> tuple[Instance, ...]:
         """All instances of the service, best first. The ranking is computed on first access."""
-        from microos.router._explain import rank  # Few processes ever need a full ranking.
-
         endpoint = self._endpoint
         with shared_state.lock:
             ranked = (row.candidate for row in rank(endpoint, self._clock.now()))

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from microos._base import limits, shared_state
 from microos._base.handle import Handle, run_inline
@@ -29,6 +29,7 @@ from microos.errors import LimitError, UnavailableError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
 from microos.router._choice import SelectedInstance
+from microos.router._explain import RankedInstance, rank
 from microos.router._middleware import CallMiddleware, EndpointContract
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
@@ -36,9 +37,6 @@ from microos.router._selection import InstanceSelector
 from microos.router._split import SplitOutcomes, TrafficSplit
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 from microos.router._view import EndpointView, ServiceView
-
-if TYPE_CHECKING:
-    from microos.router._explain import RankedInstance
 
 LOCK_TIMEOUT = 0.1
 """Seconds that a membership change waits for another thread to release the routing state."""
@@ -262,8 +260,6 @@ class Router(Handle):
         Raises:
             ValueError: If the name lacks a service or function part.
         """
-        from microos.router._explain import rank  # Few processes ever need a full ranking.
-
         found = self._endpoint(endpoint)
         with shared_state.lock:
             return tuple(row.ranked for row in rank(found, self._clock.now()))

@@ -14,10 +14,10 @@ import trio.testing
 from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.types import Address
-from microos._net.network import ByteStream, Network, StreamListener
+from microos._net.network import ByteStream, Network, StreamListener, TlsSession
 from microos._net.system import SystemNetwork
 from microos._net.tls import TlsContext
-from microos._net.tls_stream import TlsSession, start_tls
+from microos._net.tls_stream import start_tls
 from microos._security.keyring import Keyring
 from microos.testing._sim.memory_network import MemoryNetwork
 from tests.net.rules import PlainRules

@@ -63,7 +63,7 @@ from microos._net.handshake import (
     LinkMessage,
     RegisteredMember,
 )
-from microos._net.tls_stream import TlsSessionFactory
+from microos._net.network import TlsSessionFactory
 from microos._security.access import AuditContext, Authorizer
 from microos._security.join_token import SECRET_SIZE, JoinToken
 from microos._security.keyring import key_id

@@ -31,7 +31,7 @@ from microos._net.handshake import (
     RegisteredMember,
     link_frame,
 )
-from microos._net.tls_stream import TlsSessionFactory
+from microos._net.network import TlsSessionFactory
 from microos._net.wire import FLAG_ADMISSION, pack_preface
 from microos._security.keyring import Keyring, key_id, parse_keys
 from microos._storage.disk import Disk
