@@ -1,9 +1,10 @@
-"""Diagnostic events about links, and the result of a dial."""
+"""Diagnostic events about links, and the ways in which a dial can end."""
 
 from collections import Counter, deque
 from collections.abc import Callable
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.clock import Clock
@@ -92,8 +93,8 @@ class ForeignTraffic(msgspec.Struct, frozen=True):
     """The kind of traffic.
 
     One of `http`, `foreign`, `malformed`, `silent` or `wrong_cluster`. Encryption failures are
-    reported as `plain`, `encrypted` or `unauthenticated`. For datagrams, the value can also be
-    `unknown_key`, `forged` or `replayed`.
+    reported as `plain`, `encrypted` or `unauthenticated`, and a missing user credential as
+    `other_user`. For datagrams, the value can also be `unknown_key`, `forged` or `replayed`.
     """
 
 
@@ -113,6 +114,10 @@ LinkDiagnostic = (
     | ForeignTraffic
     | FilesExhausted
 )
+
+
+class TlsError(trio.BrokenResourceError):
+    """The TLS data is invalid, or the peer rejected our certificate."""
 
 
 class DialResult(msgspec.Struct, frozen=True):
@@ -152,7 +157,7 @@ class RejectionReporter:
     def foreign_connection(self, source: Address, what: str) -> None:
         """Count a foreign connection, and report it at most once a minute per source."""
         self._counters[f"links.{what}"] += 1
-        if what in ("unauthenticated", "plain", "encrypted", "wrong_cluster"):
+        if what in ("unauthenticated", "plain", "encrypted", "other_user", "wrong_cluster"):
             self.reject(source, what)
         self.foreign(source, what)
 

@@ -18,6 +18,11 @@ LOCAL = Address("local", 0)
 """The peer address of a Unix socket connection (`_net/local.py`)."""
 
 
+def bind_channel(*socket_addresses: tuple[str, int]) -> str:
+    """Return the channel binding of a TCP connection, given both of its ends in any order."""
+    return " ".join(sorted(str(Address(*each[:2])) for each in socket_addresses))
+
+
 class UdpSocket(Protocol):
     """A bound datagram socket."""
 
@@ -40,6 +45,15 @@ class ByteStream(Protocol):
     """A bidirectional connection, for at most one reading and one writing task at a time."""
 
     peer: Address
+
+    def channel_binding(self) -> str:
+        """Return a name on which both ends agree, and which no other open connection has.
+
+        Whoever forwards a connection has two of them, so its ends then disagree.
+
+        Raises:
+            trio.BrokenResourceError: If the connection is broken.
+        """
 
     async def send_all(self, data: Buffer) -> None:
         """Send all of `data`.
@@ -97,6 +111,28 @@ class PollableStream(ByteStream, Protocol):
 
         This reads at most `max_bytes` from the socket, and leaves nothing in any other buffer.
         """
+
+
+class TlsSession(Protocol):
+    """One side of a sans-I/O TLS connection; see `tls.OpenSslSession`."""
+
+    peer: str
+    service: str
+    key: bytes
+
+    def feed(self, data: bytes) -> None: ...
+    def data_to_send(self) -> bytes: ...
+    def do_handshake(self) -> bool: ...
+    def read(self, size_max: int) -> bytes | None: ...
+    def write(self, data: Buffer) -> None: ...
+    def end(self) -> None: ...
+
+
+class TlsSessionFactory(Protocol):
+    """Creates TLS sessions; see `tls.TlsContext`."""
+
+    def dial(self) -> TlsSession: ...
+    def accept(self) -> TlsSession: ...
 
 
 class StreamListener(Protocol):
