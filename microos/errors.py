@@ -149,7 +149,8 @@ class NoQuorumError(UnavailableError):
     """Too few nodes responded to form a quorum.
 
     `reason` is `voters` if too few Raft voters responded, `replicas` if too few key-value store
-    replicas responded, or `stopped` if this node has stopped.
+    replicas responded, `history_replaced` if the cluster's state was rolled back while the request
+    was waiting to be sent, or `stopped` if this node has stopped.
 
     Example:
         >>> try:

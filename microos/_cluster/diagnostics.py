@@ -23,6 +23,16 @@ class ClusterEstablished(msgspec.Struct, frozen=True):
     """Starts at 1, and increases each time the cluster is recovered or restored."""
 
 
+class HistoryReplaced(msgspec.Struct, frozen=True):
+    """The cluster's state was restored or recreated. This node drops its leases and reloads it."""
+
+    _logged_as = ("warning", "history_replaced")
+
+    reason: str
+    applied: int
+    """The last log index that this node had applied in the previous history."""
+
+
 class NodeReady(msgspec.Struct, frozen=True):
     """This node is in the Raft group and has caught up."""
 

@@ -133,6 +133,7 @@ class Kernel:
     def _connect_untrusted_clients(self, parts: GroupParts, keys: RegisteredKeys) -> None:
         from microos._cluster.membership.roster import ClientRoster, MemberTableServer
 
+        self.machines.on_history_replaced(keys.trust_registry)
         roster = ClientRoster()
         if not self.local.is_untrusted:
             self.machines.register(roster, lambda _: self.members.gossip.report(roster.members()))

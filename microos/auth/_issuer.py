@@ -42,7 +42,6 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.raft.diagnostics import LeaderChanged
 from microos.settings import AuthSettings
 
 if TYPE_CHECKING:
@@ -122,12 +121,10 @@ class TokenIssuer:
         )
         self._looking_for_key = trio.Lock()
         self._last_key_lookup = -inf
-        self._had_leader = -inf
-        """The last time at which this node is known to have had a leader."""
         self._cluster_id = kernel.local.cluster_id.hex()
         """The ID of the cluster that this node last joined, which outlasts a client's outage."""
         kernel.telemetry.subscribe(ClusterEstablished, self._cluster_established)
-        kernel.telemetry.subscribe(LeaderChanged, self._leader_changed)
+        kernel.machines.on_history_replaced(self.tokens.forget_confirmations)
         kernel.reencryption.register(self._reencrypt)
 
     def name(self) -> str:
@@ -137,10 +134,6 @@ class TokenIssuer:
 
     def _cluster_established(self, event: ClusterEstablished) -> None:
         self._cluster_id = event.cluster
-
-    def _leader_changed(self, event: LeaderChanged) -> None:
-        if event.leader is None:
-            self._had_leader = self._clock.now()
 
     # Token issuance.
 
@@ -214,11 +207,10 @@ class TokenIssuer:
 
     def _require_fresh_replica(self) -> None:
         """Raise `NoQuorumError` if this node's replica of the accounts may be too stale."""
-        now = self._clock.now()
-        if self._kernel.log.has_leader:
-            self._had_leader = now
-        elif now - self._had_leader > ACCESS_TOKEN_TTL_MAX:
-            since = "since it started" if self._had_leader == -inf else "for an hour"
+        group = self._kernel.log.group
+        confirmed_at = -inf if group is None else group.freshness.confirmed_at
+        if self._clock.now() - confirmed_at > ACCESS_TOKEN_TTL_MAX:
+            since = "since it started" if confirmed_at == -inf else "for an hour"
             raise NoQuorumError(
                 f"cannot issue a token: this node has been partitioned {since}, so its account "
                 f"data may be stale; {self._kernel.readiness.reason()}"

@@ -195,6 +195,10 @@ class TokenCodec:
             self._signed.clear()
             self._confirmed.clear()
 
+    def forget_confirmations(self) -> None:
+        """Discard the members' responses, because a new history counts invalidations anew."""
+        self._confirmed.clear()
+
     def confirm(self, token: str, invalidated: int, status: TokenStatus) -> None:
         """Remember a member's response about a token, until the next invalidation."""
         if token in self._signed:

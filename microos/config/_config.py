@@ -77,9 +77,9 @@ class ConfigItem(msgspec.Struct, frozen=True):
     revision: int
     """The Raft log position of the document's latest change, or 0 if it doesn't exist."""
     is_stale: bool = False
-    """Whether this node may have missed changes due to a network partition or a missing leader.
+    """Whether this node may have missed changes, because it is partitioned, leaderless or behind.
 
-    A client node detects a missed change within 5 seconds.
+    It becomes true within 5 seconds of a missed change, and stays true until the node catches up.
     """
 
 
@@ -184,7 +184,7 @@ class Config(Handle):
             self._cluster.value_at(path, namespace, documents, secrets),
             self._machine.version_of(namespace, name),
             0 if stored is None else stored.revision,
-            not self._kernel.log.has_leader,
+            self._kernel.log.is_stale,
         )
 
     async def read_latest(

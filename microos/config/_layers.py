@@ -44,7 +44,7 @@ class ConfigSource(msgspec.Struct, frozen=True):
     """The source's health.
 
     A `failed` source continues to serve its last valid documents, and `stale` means that this node
-    can't reach a Raft leader and may have missed changes.
+    may have missed changes, because it can't reach a Raft leader or is still catching up.
     """
     documents: int
     """The number of documents in the source."""

@@ -146,14 +146,16 @@ class ConfigResolver:
     def layers(self, name: str) -> list[tuple[ConfigSource, list[bytes]]]:
         """Return the status of each layer with its documents for `name`, lowest layer first."""
         now = self._clock.now()
-        has_leader = self._kernel.log.has_leader
+        problem = ""
+        if self._kernel.log.is_stale:
+            problem = self._kernel.readiness.reason() or "this node is catching up with the cluster"
         cluster = ConfigSource(
             "cluster",
             "",
-            "ok" if has_leader else "stale",
+            "stale" if problem else "ok",
             len(self._machine.names(DEFAULT)),
-            0.0 if has_leader else None,
-            "" if has_leader else self._kernel.readiness.reason(),
+            None if problem else 0.0,
+            problem,
         )
         return [
             *((source.describe(now), _documents_named([source], name)) for source in self._below),

@@ -50,6 +50,12 @@ class StoreReads:
         self.store = store
         self._broker = broker
 
+    @property
+    def history(self) -> int:
+        """Changes whenever the store's positions lose their meaning, which Redis's never do."""
+        is_external = self._kernel.settings.event.backend and self._broker is None
+        return 0 if is_external else self._kernel.machines.history
+
     def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
         """Return the broker if it holds a filter's one pattern, and reject `after` if it does."""
         if self._broker is None or not is_broker_topic(event_filter.patterns[0]):
@@ -84,29 +90,40 @@ class StoreReads:
         return [each for each in events if may_read(self._access, decode_record(each.record).topic)]
 
     async def read_after(
-        self, after: int, event_filter: EventFilter
-    ) -> tuple[Sequence[StoredEvent], int]:
-        """Wait for a subscription's next events, and return them with the new position.
+        self, after: int, history: int, event_filter: EventFilter
+    ) -> tuple[Sequence[StoredEvent], int, int]:
+        """Wait for a subscription's next events, and return them with the new position and history.
+
+        Args:
+            history: The value of `history` in which the position `after` was obtained.
 
         Raises:
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
         """
+        machines = self._kernel.machines
         while True:
             require_read(self._access, event_filter.patterns)
+            if history != self.history:
+                # The new history reuses positions, so its events would otherwise be skipped.
+                history = self.history
+                after = min(after, machines.forked_at - 1)
             until, page = self._clock.now() + READ_WAIT, None
             try:
-                with self._kernel.access_control.until_rules_change():
+                with (
+                    self._kernel.access_control.until_rules_change(),
+                    machines.until_history_replaced(),
+                ):
                     page = await self.store.read(after, event_filter, until=until)
             except (UnavailableError, UncertainError):
                 # Keep retrying, so that the subscription survives a Redis or cluster outage.
                 await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 continue
-            if page is None:  # The authorization policy changed, so check access again.
+            if page is None:  # The authorization policy or the history has changed.
                 continue
             self.report_missing(page, event_filter)
             after, events = page.position, self.readable(page.events)
             if events:
-                return events, after
+                return events, after, history
 
     def report_missing(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.missing:
@@ -145,6 +162,7 @@ class EventReader(ClosableIterator[Event[T]]):
         self._codec = codec
         self._starts_at_end = after is None
         self._position = after or 0
+        self._history = reads.history
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
 
@@ -174,8 +192,8 @@ class EventReader(ClosableIterator[Event[T]]):
     async def _receive(self) -> StoredEvent:
         while not self._pending:
             if self._subscription is None:
-                read = self._reads.read_after(self._position, self._filter)
-                found, self._position = await self._unless_closed(read)
+                read = self._reads.read_after(self._position, self._history, self._filter)
+                found, self._position, self._history = await self._unless_closed(read)
             else:
                 receive = self._reads.read_broker(self._subscription, self._filter)
                 found = await self._unless_closed(receive)

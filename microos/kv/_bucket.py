@@ -760,7 +760,7 @@ class Bucket(Handle, Generic[T]):
         """Wait until a key may have changed, and return the newest known entry header for it.
 
         Args:
-            known: The header of the entry that the caller read most recently.
+            known: The entry that the caller read most recently.
         """
         raise NotImplementedError
 

@@ -89,9 +89,8 @@ ENDPOINTS: dict[type, str] = {
 }
 """The endpoints for request types that don't use `ENDPOINT`."""
 
-CLUSTER_REPLACED = (
-    "the node switched to a different cluster while the operation was in flight; retry the "
-    "operation"
+HISTORY_REPLACED = (
+    "the cluster's history was replaced while the operation was in flight; retry the operation"
 )
 
 BeginOperation = Callable[[StoreCore, float], int]

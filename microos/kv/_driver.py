@@ -35,9 +35,9 @@ from microos.errors import (
     RemoteProtocolError,
 )
 from microos.kv._coordinator import (
-    CLUSTER_REPLACED,
     ENDPOINT,
     ENDPOINTS,
+    HISTORY_REPLACED,
     StoreCoordinator,
     stopped_error,
 )
@@ -127,7 +127,7 @@ class StoreDriver(StoreCoordinator):
             kernel.tasks.on_start(self._run)
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             kernel.shutdown.add_handover("kv", self._handover_backlog)
-        kernel.machines.on_cluster_replaced(self._reset)
+        kernel.machines.on_history_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
 
@@ -143,10 +143,13 @@ class StoreDriver(StoreCoordinator):
             self._watches.close()
 
     def _reset(self) -> None:
-        """Reset the store after the cluster has been replaced, failing all running operations."""
+        """Empty the store and fail its operations, because the ring's history was replaced."""
         if self._core is None:
             return
-        self._fail_all(CLUSTER_REPLACED)
+        self._fail_all(HISTORY_REPLACED)
+        if self._in_sync_epoch:  # The new history may reuse the ring epoch's number.
+            self._in_sync_epoch = 0
+            self._kernel.members.adverts.set_in_sync_epoch(0)
         self._start()
 
     def _start(self) -> None:

@@ -192,7 +192,7 @@ class DurableStore:
         )
         kernel.machines.register(self.machine, self._on_event, members_only=True)
         kernel.telemetry.subscribe(BecameLeader, lambda event: self._wake())
-        kernel.machines.on_cluster_replaced(lambda: self._wake_watchers(None))
+        kernel.machines.on_history_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._tick)

@@ -23,6 +23,7 @@ from microos.kv._bucket import Bucket, BucketOptions, batches, require_access
 from microos.kv._driver import StoreDriver
 from microos.kv._durable import DurableStore
 from microos.kv._durable_machine import DurableConflict, DurableWrite
+from microos.kv._iterators import watched_state
 from microos.ring.conditional_write import conflict
 from microos.ring.core import StoreCore
 from microos.ring.entry import (
@@ -187,7 +188,7 @@ class DurableBucket(Bucket[T]):
             self._store.watching(self.name, self._prefix + key) as changed,
             suppress(UnavailableError),
         ):
-            if version_of(await self._read(key, False, self._timeout)) == version_of(known):
+            if watched_state(await self._read(key, False, self._timeout)) == watched_state(known):
                 await changed.wait()
         return b""
 

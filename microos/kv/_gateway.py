@@ -98,7 +98,7 @@ class StoreGateway:
         for endpoint in dict.fromkeys(ENDPOINTS[kind] for kind in self._handlers):
             # A draining owner keeps its slots until it has handed them over.
             kernel.gateway.serve(endpoint, self._serve, while_draining=True)
-        kernel.machines.on_cluster_replaced(self._reset)
+        kernel.machines.on_history_replaced(self._reset)
 
     def _reset(self) -> None:
         self._load = {}  # The old core's operations never finish.

@@ -16,6 +16,7 @@ from microos.ring.entry import (
     is_newer,
     is_tombstone,
     tombstone,
+    value_of,
     visible_version_of,
 )
 
@@ -89,6 +90,17 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         return self._items.popleft()
 
 
+def watched_state(entry: bytes | None) -> tuple[bytes, bytes]:
+    """Return what a watch compares: the key's version and its value.
+
+    The version doesn't suffice, because a cluster whose disks were rolled back assigns the versions
+    of durable keys again.
+    """
+    if entry is None or is_tombstone(entry):
+        return NO_VERSION, b""
+    return visible_version_of(entry), value_of(entry)
+
+
 class KeyWatch(ClosableIterator[S]):
     """An async iterator over the successive states of a key, as returned by `Bucket.watch`.
 
@@ -126,9 +138,9 @@ class KeyWatch(ClosableIterator[S]):
         self._sleep = sleep
         self._state_of = state_of
         self._known = b""
-        """The header of the last entry read, or empty before the first read."""
-        self._last_version: bytes | None = None
-        """The last version yielded (`NO_VERSION` for an absent key), or None before the first."""
+        """The last entry read, or empty before the first read."""
+        self._yielded: tuple[bytes, bytes] | None = None
+        """The `watched_state` that was last yielded, or None before the first."""
 
     @in_caller
     async def __anext__(self) -> S:
@@ -148,15 +160,13 @@ class KeyWatch(ClosableIterator[S]):
                     raise
                 await self._sleep(WATCH_RETRY_DELAY)
                 continue
-            head = tombstone(NO_VERSION) if entry is None else entry[:HEADER_SIZE]
-            self._known = head
-            has_value = entry is not None and not is_tombstone(entry)
-            version = visible_version_of(entry) if has_value else NO_VERSION
-            if version != self._last_version:
-                self._last_version = version
+            self._known = tombstone(NO_VERSION) if entry is None else entry
+            state = watched_state(entry)
+            if state != self._yielded:
+                self._yielded = state
                 return entry
             # Back off if a replica reported a newer write that hasn't reached a quorum yet.
-            if newest and is_newer(newest, head):
+            if newest and is_newer(newest, self._known[:HEADER_SIZE]):
                 await self._sleep(REREAD_BACKOFF.delay(rereads))
                 rereads += 1
         raise StopAsyncIteration

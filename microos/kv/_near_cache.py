@@ -196,7 +196,7 @@ class NearCache:
         """Subscribe to the change streams and to the ring."""
         self._watches.cache = self
         self._kernel.ring.on_change(self._on_ring_change)
-        self._kernel.machines.on_cluster_replaced(self.clear)
+        self._kernel.machines.on_history_replaced(self.clear)
 
     def _update_watches(self) -> None:
         """Watch the keys that have been cached, and release those that have been dropped."""

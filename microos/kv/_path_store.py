@@ -18,7 +18,7 @@ from microos._base.types import NodeId
 from microos._cluster.data_path.calls import DataPath
 from microos._telemetry.durations import SpanDurations
 from microos._telemetry.span_recorder import SpanRecorder
-from microos.kv._coordinator import CLUSTER_REPLACED, StoreCoordinator, stopped_error
+from microos.kv._coordinator import HISTORY_REPLACED, StoreCoordinator, stopped_error
 from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
 from microos.ring.ring import ReplicaOwner, Ring
 
@@ -73,7 +73,7 @@ class PathStore(StoreCoordinator):
             return
         self._view, core = view, self._core
         if core is None or before is None or view.create_core is not before.create_core:
-            self._fail_all(CLUSTER_REPLACED)
+            self._fail_all(HISTORY_REPLACED)
             core = self._core = view.create_core(self._me, core.last_operation if core else 0)
             self._advance_clock(core, self._driver.latest_timestamp())
         zones = view.members.zones

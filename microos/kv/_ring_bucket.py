@@ -24,7 +24,7 @@ from microos.kv._driver import StoreDriver
 from microos.kv._durable_machine import DurableNames
 from microos.kv._update import RingUpdateTarget
 from microos.ring.core import StoreCore
-from microos.ring.entry import EVICTABLE, SEPARATOR, name_of, ttl_to_ms
+from microos.ring.entry import EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
 from microos.ring.get import UNDECIDED
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
 from microos.ring.messages import AMOUNT_MAX, Increment
@@ -343,7 +343,7 @@ class RingBucket(Bucket[T]):
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         self._check("kv.read")
         slot, name = slot_of(self._seed, key), self._prefix + key
-        return await self._driver.wait_for_newer(slot, name, known)
+        return await self._driver.wait_for_newer(slot, name, known[:HEADER_SIZE])
 
     async def _sleep(self, seconds: float) -> None:
         await self._driver.sleep(seconds)

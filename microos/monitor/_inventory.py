@@ -231,7 +231,7 @@ class Inventory:
         if self._discovery.instances(service):
             self.losses.pop(service, None)
         # A follower leaves an unknown name to the leader, because it may just have been forgotten.
-        elif service in self._known or log.leads() or not log.has_leader:
+        elif service in self._known or log.leads() or log.is_stale:
             members, last = self._kernel.members.all(), before[0]
             is_crash = any(m.node_id == last.node and m.state is MemberState.DEAD for m in members)
             loss = ObservedLoss(self._clock.now(), last.name, machine_of(before), is_crash)
@@ -257,16 +257,16 @@ class Inventory:
     def service_outages(self) -> Iterator[Outage]:
         """Yield the expected services that have no instances, sorted by name. Thread-safe."""
         expected, losses, now = self.machine.services, dict(self.losses), self._clock.now()
-        has_leader = self._kernel.log.has_leader
+        is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
             entry, loss = expected.get(name), losses.get(name)
             if self._discovery.instances(name):
                 continue
-            if entry is not None and entry.down_since and (has_leader or loss is None):
+            if entry is not None and entry.down_since and (not is_stale or loss is None):
                 yield Outage("service", name, entry.down_since, True, entry.last_node)
             elif loss is not None:
                 is_overdue = loss.is_crash or now >= loss.at + RESTART_GRACE
-                if entry is not None or not has_leader or now < loss.at + RESTART_GRACE:
+                if entry is not None or is_stale or now < loss.at + RESTART_GRACE:
                     yield Outage("service", name, self.to_wall(loss.at), is_overdue, loss.last_node)
 
     def voter_states(self) -> Iterator[tuple[ExpectedVoter, Literal["up", "retired"] | Outage]]:

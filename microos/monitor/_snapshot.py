@@ -280,7 +280,7 @@ async def take_snapshot(
         node.statistics(),
         tuple(nodes),
         time=clock.wall(),
-        locks=tuple(node.sync._usage()) if kernel.log.has_leader else (),
+        locks=() if kernel.log.is_stale else tuple(node.sync._usage()),
         lock_settings=kernel.settings.sync,
         thresholds=kernel.settings.monitor,
         services=node.monitor.services(),

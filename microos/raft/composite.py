@@ -33,6 +33,7 @@ from microos.raft.entry import (
     decode_command,
     decode_configuration,
 )
+from microos.raft.lineage import TENURES_MAX, Tenure
 from microos.raft.machine import SessionEvent, StateMachine, rejected
 from microos.raft.sessions import (
     CheckpointSession,
@@ -99,6 +100,7 @@ class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     configuration: Configuration
     sessions: tuple[SessionSnapshot, ...]
     cluster_version: int
+    tenures: tuple[Tenure, ...] = ()
 
 
 _decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
@@ -131,6 +133,8 @@ class CompositeMachine:
         """The last applied configuration."""
         self.cluster_version = 1
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
+        self.tenures: tuple[Tenure, ...] = ()
+        """The most recent leaders' tenures, oldest first, which identify this history."""
         self.changed_at: dict[int, Index] = {}
         """The last index at which each state machine may have changed."""
 
@@ -164,6 +168,9 @@ class CompositeMachine:
         self.applied = entry.index
         if entry.kind == EntryKind.CONFIGURATION:
             self.configuration = decode_configuration(entry.data)
+        if entry.kind == EntryKind.EMPTY:
+            tenure = Tenure(entry.index, int.from_bytes(entry.data[:8]))
+            self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
         if entry.kind != EntryKind.COMMAND:
             return ApplyResult(entry.index)
         try:
@@ -291,6 +298,7 @@ class CompositeMachine:
                 self.configuration,
                 self._sessions.snapshot(),
                 self.cluster_version,
+                self.tenures,
             )
         )
         machines = [
@@ -341,7 +349,12 @@ class CompositeMachine:
             SessionSnapshot(id, info, 0, ()) for id, info in infos if info.node_id == node_id
         )
         system = _SystemState(
-            self.applied, self.time, self.configuration, own, self.cluster_version
+            self.applied,
+            self.time,
+            self.configuration,
+            own,
+            self.cluster_version,
+            self.tenures[-1:],
         )
         chunks = list(_encode_chunks(SYSTEM, SYSTEM_VERSION, encode(system)))
         for number, view in views.items():
@@ -379,6 +392,7 @@ class CompositeMachine:
         self.time = system.time
         self.configuration = system.configuration
         self.cluster_version = system.cluster_version
+        self.tenures = system.tenures
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
         """Check that a snapshot from another node can be restored on this node. Cost: O(state).

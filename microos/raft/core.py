@@ -68,6 +68,7 @@ from microos.raft.entry import (
     BatchPersisted,
     ConfigurationChange,
     EntriesApplied,
+    EntryKind,
     HardState,
     PeerUnreachable,
     PersistToken,
@@ -138,6 +139,7 @@ class Raft:
         random: RandomSource,
         now: float,
         grant_after: float = -math.inf,
+        boot: int = 0,
     ) -> None:
         """Start as a follower from the recovered state.
 
@@ -153,6 +155,7 @@ class Raft:
             grant_after: No votes are granted before this time, except in a leadership transfer.
                 After a restart, pass `now` plus half the election timeout, because the member may
                 have acknowledged a leader just before it restarted.
+            boot: This process's random boot ID, which marks its tenures (see `lineage.py`).
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
         snapshot = log.mark.index if log.mark is not None else 0
@@ -160,6 +163,7 @@ class Raft:
 
         self.id = id
         self.log = log
+        self._boot = boot
         self._settings = settings
         """The configured settings, with the election timeout extended if the disks are slow."""
         self._configured_timeout = settings.election_timeout_max
@@ -636,7 +640,7 @@ class Raft:
         self._set_leader(self.id)
         self._emit(diagnostics.BecameLeader(self.term))
         self.leadership.set_configuration(self.configuration, self._now)
-        self.leadership.begin(self._now)
+        self.leadership.begin(self._boot, self._now)
 
     def _set_term(self, term: Term) -> None:
         assert term >= self.term
@@ -803,7 +807,9 @@ class Raft:
             return
         committed = self.log.slice(Index(self.commit + 1), index)
         leadership.uncommitted_bytes -= sum(
-            len(entry.data) for entry in committed if entry.term == self.term
+            len(entry.data)
+            for entry in committed
+            if entry.term == self.term and entry.kind != EntryKind.EMPTY
         )
         self._commit_to(index)
         leadership.replication.schedule_all()

@@ -57,14 +57,17 @@ class Leadership:
 
     # Appending to the Raft log.
 
-    def begin(self, now: float) -> None:
+    def begin(self, boot: int, now: float) -> None:
         """Append a no-op entry so that entries from earlier terms can be committed (§3.6.2).
 
         Configuration changes are rejected until the no-op entry is committed. Otherwise, the quorum
         of a new configuration might not overlap the quorum of a configuration proposed by an
         earlier leader (Ongaro, raft-dev, 10 July 2015).
+
+        Args:
+            boot: This process's boot ID, with which the entry marks the tenure (see `lineage.py`).
         """
-        self.pending_change = self._append(EntryKind.EMPTY, [b""], now).last
+        self.pending_change = self._append(EntryKind.EMPTY, [boot.to_bytes(8)], now).last
 
     def propose(self, data: Sequence[bytes], now: float) -> ProposalAppended | ProposalDropped:
         """Append commands, unless too many bytes are uncommitted or a transfer is in progress."""
@@ -122,7 +125,8 @@ class Leadership:
                 for offset, body in enumerate(data)
             ]
         )
-        self.uncommitted_bytes += sum(map(len, data))
+        if kind != EntryKind.EMPTY:
+            self.uncommitted_bytes += sum(map(len, data))
         self.replication.schedule_all()
         return ProposalAppended(self._term, first, self._log.last_index)
 

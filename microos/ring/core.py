@@ -685,6 +685,9 @@ class StoreCore:
                 self._coordinator_links.retain(self._up)
                 self._under_replicated = None
                 self._routes.invalidate()
+                for operation in list(self._operations.values()):
+                    operation.on_members_changed(now)
+                    self._update_timer(operation)
 
     def wake(self, now: float) -> None:
         """Run the timers that are due: key expiry, deadlines, retries and anti-entropy."""

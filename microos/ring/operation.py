@@ -113,6 +113,8 @@ class RingOperation(msgspec.Struct, eq=False):
     """Incremented for each new phase, so that responses from earlier phases can be ignored."""
     revision: int = 0
     """The ring revision that the current attempt is based on."""
+    _awaits_new_owners: bool = False
+    """Whether the operation waits because one of the slot's owners seems to have restarted."""
     awaited_revision: int = 0
     """The ring revision to wait for before the next attempt, or 0 if not waiting."""
     votes: QuorumTracker = NO_VOTES
@@ -135,6 +137,7 @@ class RingOperation(msgspec.Struct, eq=False):
         self._begin_phase()
         self.revision = self.context.ring.revision
         self.awaited_revision = 0
+        self._awaits_new_owners = False
         self.wake_at = self.deadline
         if self.revision == 0:
             # Keys have no owners until the first ring epoch is committed, so wait for it.
@@ -202,6 +205,13 @@ class RingOperation(msgspec.Struct, eq=False):
         if not self._is_possible():
             self._give_up(now)
 
+    def on_members_changed(self, now: float) -> None:
+        """Stop waiting for a new ring if it was the member table that was out of date."""
+        if self._awaits_new_owners:
+            owners = self.context.ring.all_owners[self.slot]
+            if not any(map(self.context.has_restarted, owners)):
+                self.begin(now)
+
     def _give_up(self, now: float) -> None:
         """Fail the operation, or restart it if the slot's owners have changed or are about to."""
         ring = self.context.ring
@@ -210,6 +220,7 @@ class RingOperation(msgspec.Struct, eq=False):
         elif any(map(self.context.has_restarted, ring.all_owners[self.slot])):
             self._begin_phase()
             self.awaited_revision = ring.revision + 1
+            self._awaits_new_owners = True
         else:
             self._fail(now)
 

@@ -429,8 +429,10 @@ class Sync(Handle):
         return self._machine.usage(log_time, clock.wall())
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
-        if not self._kernel.log.has_leader:
-            raise NoQuorumError("the lock table may be stale because the cluster has no leader")
+        if self._kernel.log.is_stale:
+            raise NoQuorumError(
+                "the lock table may be stale because this node has no leader or is catching up"
+            )
         return lock_metrics(self._usage())
 
     # Used by `Lock`.

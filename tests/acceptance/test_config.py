@@ -92,6 +92,8 @@ IDLE = {
     "raft.HeartbeatResponse",
     # Anti-entropy in the KV store.
     "rpc",
+    "raft.ReadIndexRequest",
+    "raft.ReadIndexResponse",
     # Keep-alives for links, and for the session that the write opened.
     "link",
     "session",
@@ -116,7 +118,9 @@ def test_idle_cluster_sends_only_periodic_traffic() -> None:
             kinds[kind] += count
         assert set(kinds) <= IDLE, set(kinds) - IDLE
         raft, bounds = cluster.settings.raft, cluster.bounds
-        rounds = duration / raft.heartbeat_interval
+        # Every node confirms its replica once per second, which can take an extra heartbeat round.
+        rounds = duration / raft.heartbeat_interval + nodes * duration
+        assert kinds["raft.ReadIndexRequest"] <= (nodes - 1) * (duration + 1)
         assert kinds["raft.HeartbeatRequest"] <= (nodes - 1) * (rounds + duration)
         assert kinds["raft.HeartbeatResponse"] <= (nodes - 1) * (rounds + duration)
         assert kinds["gossip.Ping"] <= nodes * (duration / bounds.T) * 1.1

@@ -118,6 +118,11 @@ class RegisteredKeys:
         """Adopt the current machines from the replicated registry."""
         self._learn_members()
 
+    def trust_registry(self) -> None:
+        """Prefer the registry to the last admission response, whose history was replaced."""
+        latest = msgspec.structs.replace(self.credentials.cluster, changes=0)
+        self.credentials = msgspec.structs.replace(self.credentials, cluster=latest)
+
     def _learn_members(self) -> None:
         """Update `members` from the registry or the last admission response, whichever is newer."""
         latest, changes = self.credentials.cluster, self.registry.changes

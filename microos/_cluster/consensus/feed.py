@@ -8,9 +8,11 @@ import msgspec
 
 from microos._base import limits
 from microos._base.codec import Decoder
-from microos._base.types import Index, NodeId
+from microos._base.types import INDEX_BITS, Index, NodeId
 from microos.errors import RemoteProtocolError
+from microos.raft.composite import CompositeMachine
 from microos.raft.entry import RaftEntry, SnapshotMark
+from microos.raft.lineage import Tenure, tenure_at
 
 FEED = "microos.feed"
 """The endpoint that responds to a `FeedRequest` with a stream of `FeedResponse` messages."""
@@ -24,12 +26,15 @@ VACANCY = "microos.vacancy"
 BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
 
+IS_REPLACED = "microos.replaced"
+"""The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced history."""
+
 PROBE = "microos.probe"
 """Like `BARRIER`, but a quorum confirmation is cached for `PROBE_AGE` seconds."""
 
 PROBE_AGE = 1.0
-"""Seconds for which a member reuses one read barrier to respond to all probes, so that the leader's
-load doesn't grow with the number of clients.
+"""Seconds between the read barriers with which a member confirms its own state. It reuses them to
+respond to probes, so that the leader's load doesn't grow with the number of clients.
 """
 
 SLOW_LINK = (
@@ -55,6 +60,16 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
 
     A node requests this after it has been added to the Raft group.
     """
+    tenure: Tenure | None = None
+    """The tenure that `index` belongs to, which identifies the client's history."""
+    needs_snapshot: bool = False
+    """Whether the client's state is unusable. Its position then only identifies its history."""
+
+
+def position_of(cluster: bytes, machines: CompositeMachine) -> FeedRequest:
+    """Return the request that resumes after the last entry that `machines` have applied."""
+    tenure = tenure_at(machines.tenures, machines.applied)
+    return FeedRequest(cluster, machines.epoch, machines.applied, tenure=tenure)
 
 
 class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -75,6 +90,15 @@ class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     leader: NodeId
     """The leader's node ID, or an empty string if there is no leader."""
     entries: tuple[RaftEntry, ...]
+
+
+class FeedHistoryReplaced(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Opens a stream whose state doesn't continue the client's. A snapshot follows."""
+
+    cluster: _Cluster
+    epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
+    forked_at: Annotated[Index, msgspec.Meta(ge=0, lt=1 << INDEX_BITS)]
+    """The first index at which the two histories differ, as far as the member can tell."""
 
 
 class CommitRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -117,7 +141,7 @@ def expand_view(views: dict[int, bytes], machine: int, delta: bytes) -> bytes:
     return views[machine]
 
 
-FeedResponse = FeedSnapshotChunk | FeedEntries
+FeedResponse = FeedSnapshotChunk | FeedEntries | FeedHistoryReplaced
 decode_commit_request: Decoder[CommitRequest] = Decoder(CommitRequest)
 decode_commit_response: Decoder[CommitResponse] = Decoder(CommitResponse)
 decode_feed_request: Decoder[FeedRequest] = Decoder(FeedRequest)

@@ -8,19 +8,22 @@ recovered log ─▶ Raft core ─▶ RaftDriver ◀─▶ SessionManager
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from math import inf
 
 import trio
 
 from microos._base import limits
+from microos._base.clock import next_second
 from microos._base.types import Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.autopilot import AutopilotDriver
 from microos._cluster.consensus.command_guard import CommandGuard
 from microos._cluster.consensus.driver import RaftDriver
-from microos._cluster.consensus.feed import SLOW_LINK
+from microos._cluster.consensus.feed import PROBE_AGE, SLOW_LINK
 from microos._cluster.consensus.files import OpenLog
+from microos._cluster.consensus.freshness import Freshness
 from microos._cluster.consensus.majority import explain_unavailability
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.sessions import SessionManager
@@ -68,6 +71,9 @@ class MemberGroup:
         self._settings = settings
         self._node = local.node_id
         self.machines = machines
+        self._failover_timeout = parts.transport.links.timeouts.failover
+        self.freshness = Freshness(runtime.clock, PROBE_AGE, self._failover_timeout)
+        self._leader_changed = trio.Event()
         self.snapshots = SnapshotTransfers(
             clock=runtime.clock,
             random=runtime.random("snapshots"),
@@ -123,8 +129,27 @@ class MemberGroup:
             # A sole voter becomes leader immediately, so the session manager must be started first.
             await nursery.start(self.sessions.run)
             nursery.start_soon(self._autopilot.run)
+            nursery.start_soon(self._keep_confirming)
             await self.consensus.run()
             nursery.cancel_scope.cancel()
+
+    async def _keep_confirming(self) -> None:
+        """Confirm that the replica is complete, every second and after each change of leader."""
+        while True:
+            self._leader_changed = trio.Event()
+            started = self._clock.now()
+            if self.leader is not None:
+                with suppress(NoQuorumError):
+                    await self._confirm(started + self._failover_timeout)
+            with self._clock.timeout_at(next_second(started)):
+                await self._leader_changed.wait()
+
+    async def _confirm(self, deadline: float) -> Index:
+        """Request a read index, wait until it has been applied, and return it."""
+        started = self._clock.now()
+        index = await self._requests.barrier(deadline)
+        self.freshness.confirm(started)
+        return index
 
     async def wait_caught_up(self) -> None:
         """Wait until this node is in the Raft group and has applied all earlier commits.
@@ -136,7 +161,7 @@ class MemberGroup:
             if self._is_member():
                 timeout = 2 * self._settings.election_timeout_max
                 try:
-                    await self._requests.barrier(self._clock.now() + timeout)
+                    await self._confirm(self._clock.now() + timeout)
                 except NoQuorumError:
                     continue
                 # If this node was offline for a long time, the newly applied entries may have
@@ -182,7 +207,7 @@ class MemberGroup:
         """Wait until this node has applied everything that was committed before the call."""
         await self._reads.acquire(deadline)
         try:
-            return await self._requests.barrier(deadline)
+            return await self._confirm(deadline)
         finally:
             self._reads.release()
 
@@ -203,6 +228,8 @@ class MemberGroup:
         if isinstance(diagnostic, BecameLeader):
             self.sessions.expiry.lead(diagnostic.term)
         if isinstance(diagnostic, BecameLeader | LeaderChanged):
+            self.freshness.reset()
+            self._leader_changed.set()
             self.sessions.notify()
             self._autopilot.notify()
         if self._caught_up.is_set() or not isinstance(diagnostic, ConfigurationChanged):
@@ -245,6 +272,7 @@ def _restore_core(local: LocalNode, log: OpenLog, machines: CompositeMachine) ->
         settings=settings,
         random=local.runtime.random("raft"),
         now=now,
+        boot=local.boot,
         # A restarted voter must honor any leader lease or vote that it granted before the restart.
         grant_after=now + settings.election_timeout_max / 2 if log.hard_state.term > 1 else -inf,
     )

@@ -16,7 +16,7 @@ import trio
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.session import ABANDONED, NodeSession
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -112,12 +112,20 @@ class ReplicatedLog:
         deadline = self._clock.now() + timeout
         with self._recorder.span("commit", "commit", durations=self._commits):
             sessions = (await self.wait_joined(deadline)).sessions
-            if session is None:
-                session = await sessions.get(self._local.settings.sync.command_ttl, deadline)
             # Clients and observers have no local Raft log, and may be unable to reach the leader
             # directly.
             at_leader = at_leader and self.is_local
-            return await sessions.submit(machine, command, session, deadline, at_leader=at_leader)
+            ttl = self._local.settings.sync.command_ttl
+            while True:
+                used = session or await sessions.get(ttl, deadline)
+                try:
+                    return await sessions.submit(
+                        machine, command, used, deadline, at_leader=at_leader
+                    )
+                except NoQuorumError as error:
+                    # The command was never sent, so a shared session can simply be replaced.
+                    if error.reason != ABANDONED or session is not None:
+                        raise
 
     async def session(self, ttl: float, *, timeout: float) -> NodeSession:
         """Return this node's session for leases with the given TTL, opening one if necessary.
@@ -228,8 +236,14 @@ class ReplicatedLog:
 
     @property
     def has_leader(self) -> bool:
-        """Whether a leader is known. If not, this node may be missing committed changes."""
+        """Whether a leader is known. This says nothing about the replica; see `is_stale`."""
         return self.leader is not None
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether this node may be missing committed changes (`freshness.py`). Thread-safe."""
+        group = self.group
+        return group is None or group.leader is None or group.freshness.is_stale
 
     def leads(self) -> bool:
         """Return whether this node leads the Raft group."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import TypeVar
 
 from microos._base.callbacks import do_nothing
+from microos._base.scopes import CancelScopes
 from microos._cluster.telemetry import NodeTelemetry
 from microos._security.audit import AuditTrail
 from microos.raft.machine import StateMachine
@@ -26,7 +28,16 @@ class MachineRegistry:
         self.audit_trails: list[Callable[[], AuditTrail]] = []
         """The trails that `node.auth.audit` includes. Restoring a snapshot replaces a trail."""
         self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
-        self._on_cluster_replaced: list[Callable[[], None]] = []
+        self._on_history_replaced: list[Callable[[], None]] = []
+        self._in_history = CancelScopes()
+        self.history = 0
+        """How often this node has found that the cluster no longer has what it had applied.
+
+        Session IDs, revisions and event positions can only be compared while this stays the same.
+        A new cluster epoch doesn't count, because its numbers exceed all earlier ones.
+        """
+        self.forked_at = 0
+        """The first log position (see `pack_position`) that differs from the previous history."""
 
     def register(
         self,
@@ -58,9 +69,16 @@ class MachineRegistry:
         """Call `save` before each snapshot, to write the files that the state refers to."""
         self._on_snapshot.append(save)
 
-    def on_cluster_replaced(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when a client has received the state of a different cluster."""
-        self._on_cluster_replaced.append(callback)
+    def on_history_replaced(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when this node has loaded the state of a new `history`.
+
+        The callback must discard whatever it has derived from the previous state.
+        """
+        self._on_history_replaced.append(callback)
+
+    def until_history_replaced(self) -> AbstractContextManager[object]:
+        """Cancel the `with` block when this node has loaded the state of a new `history`."""
+        return self._in_history.open()
 
     def dispatch(self, machine: int, event: object) -> None:
         handler = self.handlers.get(machine)
@@ -72,6 +90,7 @@ class MachineRegistry:
         for save in self._on_snapshot:
             await save()
 
-    def cluster_replaced(self) -> None:
-        for callback in self._on_cluster_replaced:
+    def history_replaced(self) -> None:
+        self._in_history.cancel()
+        for callback in self._on_history_replaced:
             callback()

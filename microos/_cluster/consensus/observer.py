@@ -16,7 +16,11 @@ An idle stream is indistinguishable from a broken link. The client therefore pro
 hasn't applied that index within `DerivedTimeouts.failover`, it reports its state as stale and fails
 over, so staleness goes undetected for at most that long plus `PROBE_AGE` and `PROBE_INTERVAL`. If
 data is still arriving, however, the link is merely slow. The client then stays for as long as it
-gains on the member, because only that member retains the entries that it needs.
+gains on the member, because only that member retains the entries that it needs. The state also
+counts as stale from the start of each stream until the first index is applied (`freshness.py`).
+
+Each stream begins with the member checking that the client's state is part of its own history. If
+it isn't, the client ends its sessions, abandons its requests and loads a snapshot.
 
 An observer behaves the same way until it is added to the group (`role.py`). It then fetches a full
 snapshot from a member and initializes its own log from that snapshot.
@@ -32,6 +36,7 @@ from functools import partial
 from math import inf
 
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -51,6 +56,7 @@ from microos._cluster.consensus.feed import (
     VACANCY,
     CommitRequest,
     FeedEntries,
+    FeedHistoryReplaced,
     FeedRequest,
     FeedResponse,
     FeedSnapshotChunk,
@@ -58,8 +64,12 @@ from microos._cluster.consensus.feed import (
     decode_index,
     decode_vacancy,
     expand_view,
+    position_of,
 )
+from microos._cluster.consensus.freshness import Freshness
+from microos._cluster.consensus.origin import StateOrigin
 from microos._cluster.consensus.parts import GroupParts
+from microos._cluster.consensus.session import abandoned_error
 from microos._cluster.consensus.sessions import SessionManager
 from microos._cluster.statistics import QueueStatistics, RaftStatus
 from microos._security.access import Authorizer
@@ -181,18 +191,14 @@ class ClientGroup:
         )
         self._parts = parts
         self._calls = parts.transport.calls
-        registry = parts.machines
+        self._registry = registry = parts.machines
         self._begin_log = begin_log
         self._full_snapshot: tuple[FeedSnapshotChunk, list[bytes]] | None = None
         """The full snapshot that this node's log will start from."""
         self._log_after = -inf
         """The earliest time at which this node may try to create a log."""
         self._has_ended = False
-        self._on_cluster = on_cluster
-        self._cluster = b""
-        """The ID of the cluster that the state came from."""
-        self._is_pinned = False
-        """Whether this client is pinned to its cluster and rejects members of other clusters."""
+        self._origin = StateOrigin(parts, on_cluster)
         self.machines = CompositeMachine(
             1, [m for m in registry.all if m.number not in registry.members_only]
         )
@@ -201,6 +207,7 @@ class ClientGroup:
         """The member that this client follows."""
         self._following = trio.CancelScope()
         self.stream = StreamActivity(self._clock, parts.transport.links.timeouts.failover)
+        self.freshness = Freshness(self._clock, PROBE_INTERVAL, self.stream.timeout)
         self._piggyback: Callable[[Sequence[RaftEntry]], None] = do_nothing
         """Applies entries that the current stream's member sent with a response."""
         self._next_member: NodeId | None = None
@@ -213,7 +220,7 @@ class ClientGroup:
         self.requests = CancelScopes()
         """The cancel scopes of in-flight requests, which are cancelled on failover."""
         self._needs_snapshot = True
-        """Whether the state is missing, or has been corrupted by a faulty member."""
+        """Whether the state is missing, abandoned, or has been corrupted by a faulty member."""
         self.problem = ""
         """The error that caused the most recent failover."""
         self._has_state = trio.Event()
@@ -235,20 +242,14 @@ class ClientGroup:
                 self._members_changed = trio.Event()
                 member = self._chooser.choose(self._parts.members.with_log())
                 is_lost = member is None or self._clock.now() >= followed_at + CLUSTER_TIMEOUT
-                if self._is_pinned and is_lost:
+                if is_lost:
                     # The cluster's members may have lost their data and bootstrapped a new cluster.
-                    self._is_pinned = False
-                    self._on_cluster(b"")
+                    self._origin.unpin()
                 if member is None:
                     await self._members_changed.wait()
                     continue
                 try:
-                    # Probe the member first. The stream itself has no timeout, because its first
-                    # message can be very large.
-                    self._probed_at, self._next_member = self._clock.now(), None
-                    await self._calls.attempt(
-                        member, PROBE, b"", self._probed_at + self.stream.timeout
-                    )
+                    self._next_member = None
                     await self._follow(member)
                     # `source` stays set during a move, so that commands aren't held up.
                     while self._next_member is not None:
@@ -262,6 +263,7 @@ class ClientGroup:
                 if self.source is not None:
                     followed_at = self._clock.now()
                 self.source, self.stream = None, StreamActivity(self._clock, self.stream.timeout)
+                self.freshness.reset()
                 # A node that is joining the Raft group still needs the leader's ID for session
                 # keep-alives.
                 if not self._is_added:
@@ -281,6 +283,13 @@ class ClientGroup:
         may_begin = self._begin_log is not None and self._clock.now() >= self._log_after
         return may_begin and not self._needs_snapshot and self._parts.local.node_id in members
 
+    def continue_from(self, position: FeedRequest) -> None:
+        """Take over a former member's position, so that the first stream checks its history."""
+        self._origin.cluster = position.cluster
+        self.machines.epoch = position.epoch
+        self.machines.applied = position.index
+        self.machines.tenures = () if position.tenure is None else (position.tenure,)
+
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""
         self._has_ended = True
@@ -292,6 +301,12 @@ class ClientGroup:
         Raises:
             MicroosError: If the feed fails.
         """
+        # Probe the member first. The stream itself has no timeout, because its first message can
+        # be very large.
+        probed_at = self._probed_at = self._clock.now()
+        reply = await self._calls.attempt(member, PROBE, b"", probed_at + self.stream.timeout)
+        read_index = decode_index(reply.body)
+
         feed = ItemReceiver[FeedResponse](
             FEED,
             FeedResponse,
@@ -300,12 +315,9 @@ class ClientGroup:
             at_caller=True,
         )
 
+        position = position_of(self._origin.cluster, self.machines)
         follow = encode(
-            FeedRequest()
-            if self._needs_snapshot
-            else FeedRequest(
-                self._cluster, self.machines.epoch, self.machines.applied, self._is_added
-            )
+            replace(position, needs_all=self._is_added, needs_snapshot=self._needs_snapshot)
         )
 
         token = self._tokens.requested = self._tokens.current
@@ -339,7 +351,7 @@ class ClientGroup:
             nursery.start_soon(self._keep_probing, member, feed)
             error: MicroosError | None = None
             try:
-                await self._apply(feed, member, token)
+                await self._apply(feed, member, token, probed_at, read_index)
             except MicroosError as caught:
                 error = caught
             nursery.cancel_scope.cancel()
@@ -372,10 +384,12 @@ class ClientGroup:
         Raises:
             MicroosError: If the member has failed.
         """
-        deadline = self._probed_at + self.stream.timeout
+        started = self._probed_at
+        deadline = started + self.stream.timeout
         try:
             reply = await self._calls.attempt(member, PROBE, b"", deadline)
-            if await self._wait_applied(decode_index(reply.body), deadline):
+            if await self._wait_applied(decode_index(reply.body), deadline, self._origin.history):
+                self.freshness.confirm(started)
                 return True
             raise UnavailableError("the state stream from the member is lagging")
         except MicroosError:
@@ -391,6 +405,7 @@ class ClientGroup:
         """
         stream = self.stream
         stream.is_lagging, self.leader = True, None
+        self.freshness.reset()
         lag, setbacks = inf, 0
         while lag > self.stream.timeout:
             if setbacks == SETBACKS_MAX:
@@ -409,6 +424,7 @@ class ClientGroup:
                     raise UnavailableError("the state stream from the member has stalled")
                 with self._clock.timeout_at(stalls_at):
                     await self._applied_moved.park()
+            self.freshness.confirm(started)
             before, lag = lag, self._clock.now() - started
             setbacks = setbacks + 1 if lag > before else 0
         stream.is_lagging, self.leader = False, stream.leader
@@ -425,7 +441,15 @@ class ClientGroup:
                 self._move_after = self._clock.now() + FAILED_MEMBER_BACKOFF
                 self._following.cancel()
 
-    async def _apply(self, feed: ItemReceiver[FeedResponse], member: NodeId, token: str) -> None:
+    async def _apply(
+        self,
+        feed: ItemReceiver[FeedResponse],
+        member: NodeId,
+        token: str,
+        probed_at: float,
+        read_index: Index,
+    ) -> None:
+        """Apply a stream's messages, given the time and result of the probe that preceded it."""
         chunks: list[bytes] = []
         size, started_at = 0, inf
         expand = partial(expand_view, {})
@@ -433,6 +457,8 @@ class ClientGroup:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
             match message:
+                case FeedHistoryReplaced():
+                    self._abandon_history(message)
                 case FeedSnapshotChunk():
                     if not chunks:
                         started_at = self._clock.now()
@@ -453,7 +479,7 @@ class ClientGroup:
                         self._full_snapshot = message, chunks
                         return
                     if message.is_last:
-                        before = self._cluster, self.machines.epoch
+                        before = self._origin.cluster, self.machines.epoch
                         if (
                             not (self._needs_snapshot or self._parts.local.is_untrusted)
                             and before == (message.cluster, message.epoch)
@@ -471,13 +497,7 @@ class ClientGroup:
                             events = self.machines.restored()
                         self._needs_snapshot = False
                         chunks, size = [], 0
-                        self._is_pinned &= self._cluster == message.cluster
-                        self._cluster = message.cluster
-                        self._pin_cluster()
-                        if before[0] and before != (message.cluster, message.epoch):
-                            self.sessions.end()
-                        if before[0] not in (b"", message.cluster):
-                            self._parts.machines.cluster_replaced()
+                        self._origin.loaded(message.cluster)
                         self._has_state.set()
                         for machine, event in events:
                             self._parts.machines.dispatch(machine, event)
@@ -487,8 +507,10 @@ class ClientGroup:
                     if self.source != member:
                         self.source = member
                         self.requests.cancel(keep=member)
-                    self._pin_cluster()
+                    self._origin.pin()
                     self._apply_entries(message.entries)
+                    if self.machines.applied >= read_index:
+                        self.freshness.confirm(probed_at)
                     self.stream.leader = message.leader or None
                     is_stale = self.stream.is_lagging and not self._is_added
                     if self.stream.leader != self.leader and not is_stale:
@@ -498,6 +520,14 @@ class ClientGroup:
                         self._applied_moved.unpark_all()
                         return
             self._applied_moved.unpark_all()
+
+    def _abandon_history(self, notice: FeedHistoryReplaced) -> None:
+        """Stop relying on the state. The leases can't wait for the snapshot, which may be large."""
+        self._needs_snapshot = True
+        self.source = None
+        self.freshness.reset()
+        if self._origin.abandon(notice, self.machines):
+            self.sessions.end()
 
     def _apply_entries(self, entries: Sequence[RaftEntry]) -> None:
         for entry in entries:
@@ -513,12 +543,6 @@ class ClientGroup:
                 f"the cluster is at version {self.machines.cluster_version}, but this release of "
                 f"microos only supports versions up to {CLUSTER_VERSION}; upgrade this node"
             )
-
-    def _pin_cluster(self) -> None:
-        """Pin this client to its current cluster."""
-        if not self._is_pinned:
-            self._is_pinned = True
-            self._on_cluster(self._cluster)
 
     async def wait_caught_up(self) -> None:
         """Wait until this client has received its first snapshot."""
@@ -552,7 +576,13 @@ class ClientGroup:
         data, is_sent = encode(command), False
         full: list[NodeId | None] = []
         self._commands += 1
+        history = self._registry.history
         while True:
+            if history != self._registry.history:
+                # The new history may have given the session's ID to another session.
+                if command.session:
+                    raise _replaced_after_sending() if is_sent else abandoned_error()
+                history = self._registry.history
             member, following, piggyback = self.source, self._following, self._piggyback
             # Concurrent responses would all carry the same entries, so the stream is cheaper.
             applied = Index(0) if self._in_flight else self.machines.applied
@@ -584,7 +614,9 @@ class ClientGroup:
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         if committed.entries:
             piggyback(committed.entries)
-        if not await self._wait_applied(committed.index, deadline):
+        if not await self._wait_applied(committed.index, deadline, history):
+            if history != self._registry.history:
+                raise _replaced_after_sending()
             raise UncertainError(
                 "the command was committed, but this node timed out waiting for the updated state"
             )
@@ -597,20 +629,24 @@ class ClientGroup:
             NoQuorumError: If no member confirms the read index in time.
         """
         while True:
+            started = self._clock.now()
+            history = self._registry.history
             try:
                 index = decode_index(await self._call_member(BARRIER, b"", deadline))
-                break
             except (UnavailableError, UncertainError) as error:
                 if self._clock.now() + RETRY_DELAY >= deadline or self._has_ended:
                     raise NoQuorumError(
                         f"timed out waiting for a quorum to confirm the read: {error}"
                     ) from error
+            else:
+                if await self._wait_applied(index, deadline, history):
+                    self.freshness.confirm(started)
+                    return index
+                if history == self._registry.history:
+                    raise NoQuorumError(
+                        "timed out waiting for this node to catch up with the cluster state"
+                    )
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-        if not await self._wait_applied(index, deadline):
-            raise NoQuorumError(
-                "timed out waiting for this node to catch up with the cluster state"
-            )
-        return index
 
     async def _call_member(self, endpoint: str, body: bytes, deadline: float) -> bytes:
         """Call an endpoint on the member that this client follows."""
@@ -630,11 +666,15 @@ class ClientGroup:
         finally:
             self._in_flight -= 1
 
-    async def _wait_applied(self, index: Index, deadline: float) -> bool:
-        """Wait until an entry is visible to local reads. Return False if the deadline expires."""
+    async def _wait_applied(self, index: Index, deadline: float, history: int) -> bool:
+        """Wait until an entry is visible to local reads.
+
+        Returns:
+            False if the deadline expires, or if the `history` that has the entry is replaced.
+        """
         following, give_up_at = self._following, self._clock.now() + self.stream.timeout
         while self.machines.applied < index or self._tokens.loaded != self._tokens.current:
-            if self._has_ended:
+            if self._has_ended or history != self._registry.history:
                 return False
             if self._tokens.requested != self._tokens.current and self.source is not None:
                 self._next_member, self._tokens.requested = self.source, self._tokens.current
@@ -647,7 +687,7 @@ class ClientGroup:
                 if not self.stream.is_receiving:
                     following.cancel()  # The member is lagging, so fail over to another.
                 give_up_at = inf
-        return True
+        return history == self._registry.history
 
     # Status.
 
@@ -670,3 +710,10 @@ class ClientGroup:
 
     def queues(self) -> Iterator[QueueStatistics]:
         yield QueueStatistics("client.commands", self._in_flight, limits.RPC_CALLS_MAX, "wait", 0)
+
+
+def _replaced_after_sending() -> UncertainError:
+    return UncertainError(
+        "the cluster's history was replaced after the command was sent; read the current state to "
+        "find out whether it took effect"
+    )

@@ -9,6 +9,9 @@ The leader chooses the nodes that hold the log (`raft/autopilot.py`): the voters
 asks a member whether the group has room for another log replica. If the group is full, the node
 becomes an observer. When an observer later appears in the Raft configuration, it creates a log and
 rejoins the group.
+
+A member whose log belongs to a replaced history (`raft/lineage.py`) takes the same detour, because
+Raft would never overwrite entries that the member considers committed.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.types import Index
 from microos._cluster.calls.incoming import IncomingCall
-from microos._cluster.consensus.feed import FeedSnapshotChunk
+from microos._cluster.consensus.feed import IS_REPLACED, FeedRequest, FeedSnapshotChunk, position_of
 from microos._cluster.consensus.files import OpenLog, replay
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.observer import ClientGroup
@@ -55,7 +58,7 @@ HAS_VACANCY = "microos.place"
 """The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
 
 VACANCY_TIMEOUT = 2.0
-"""Seconds to wait for a response from `HAS_VACANCY`."""
+"""Seconds to wait for a response from `HAS_VACANCY` or `IS_REPLACED`."""
 
 CATALOG_TIMEOUT = 1.0
 """Seconds that a joining node waits for the initial service catalog."""
@@ -101,7 +104,7 @@ class RaftRole:
             from microos._cluster.consensus.streamer import StateStreamer
 
             self._random = local.runtime.random("place")
-            self._streamer = StateStreamer(parts, log)
+            self._streamer = StateStreamer(parts, log, finder)
             shutdown.on_stop(lambda deadline: self._streamer.end())
             calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
             calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
@@ -130,6 +133,8 @@ class RaftRole:
 
     def _use(self, group: G) -> G:
         """Route log requests and incoming Raft frames to `group`."""
+        if group is not None and self._log.group is not None:
+            group.freshness.confirmed_at = self._log.group.freshness.confirmed_at
         self._log.group = group
         receivers = self._parts.transport.receivers
         receivers.clear()
@@ -151,17 +156,17 @@ class RaftRole:
         """
         epochs = self._epochs
         group = self._enter_group(log, machines)
-        has_room = True
+        left_at: FeedRequest | None = None
 
-        async def leave_if_no_room() -> None:
-            nonlocal has_room
-            await self._wait_until_no_vacancy(group)
-            has_room = False
+        async def leave_after(wait: Callable[[MemberGroup], Awaitable[FeedRequest]]) -> None:
+            nonlocal left_at
+            left_at = await wait(group)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             epochs.begin(nursery.cancel_scope)
-            nursery.start_soon(leave_if_no_room)
+            nursery.start_soon(leave_after, self._wait_until_no_vacancy)
+            nursery.start_soon(leave_after, self._wait_until_history_replaced)
             nursery.start_soon(self._ring.proposer.run)
             nursery.start_soon(self._become_ready, group)
             nursery.start_soon(epochs.follow, group)
@@ -169,7 +174,7 @@ class RaftRole:
             nursery.cancel_scope.cancel()
         open_next = epochs.open_next
         if open_next is None:
-            return None if has_room else await self._observe(group)
+            return None if left_at is None else await self._observe(group, left_at)
         # Wake blocked tasks, so that they wait for the next epoch instead.
         self._log.caught_up.set()
         self._use(None)
@@ -197,8 +202,8 @@ class RaftRole:
         self._log.joined.set()
         return group
 
-    async def _wait_until_no_vacancy(self, group: MemberGroup) -> None:
-        """Poll once per second until the Raft group has no vacancy for this node."""
+    async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:
+        """Poll once per second until the group has no vacancy, and return this node's position."""
         while True:
             await self._clock.sleep_until(next_second(self._clock.now()))
             configuration = group.machines.configuration
@@ -214,7 +219,35 @@ class RaftRole:
             with suppress(MicroosError):
                 reply = await self._calls.attempt(member, HAS_VACANCY, b"", deadline)
                 if not _decode_bool(reply.body):
-                    return
+                    return position_of(self._local.cluster_id, group.machines)
+
+    async def _wait_until_history_replaced(self, group: MemberGroup) -> FeedRequest:
+        """Poll once per second until a new leader confirms that it lacks this node's history.
+
+        Returns:
+            A position that the leader's history doesn't include.
+        """
+        # Ask about a position from before that leader's time. If terms and indexes happen to match,
+        # Raft appends its entries to the abandoned ones, and later positions look right.
+        known = position_of(self._local.cluster_id, group.machines)
+        while True:
+            await self._clock.sleep_until(next_second(self._clock.now()))
+            leader = next((m for m in self._members.all() if m.node_id == group.leader), None)
+            if leader is None:
+                continue
+            current = position_of(self._local.cluster_id, group.machines)
+            is_new_leader = known.tenure is not None and known.tenure.boot != leader.boot
+            if is_new_leader and not group.leads():
+                deadline = self._clock.now() + VACANCY_TIMEOUT
+                try:
+                    reply = await self._calls.attempt(
+                        leader.node_id, IS_REPLACED, encode(known), deadline
+                    )
+                    if _decode_bool(reply.body):
+                        return known
+                except MicroosError:
+                    continue
+            known = current
 
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
         from microos.raft.autopilot import log_holders
@@ -235,7 +268,7 @@ class RaftRole:
 
     # Running without a log replica.
 
-    async def _observe(self, former: MemberGroup) -> Replayed | None:
+    async def _observe(self, former: MemberGroup, position: FeedRequest) -> Replayed | None:
         """Run as an observer until added to the Raft group, then return as `_hold_log` does."""
         readiness, registry = self._readiness, self._parts.machines
         log: OpenLog | None = None
@@ -260,6 +293,7 @@ class RaftRole:
         self._members.adverts.set_has_log(False)
         await self._streamer.end()
         group = self._use(ClientGroup(self._parts, sessions=former.sessions, begin_log=begin_log))
+        group.continue_from(position)
         await former.consensus.end()
         for machine in registry.all:
             if machine.number in registry.members_only:

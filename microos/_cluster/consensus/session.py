@@ -8,15 +8,30 @@ from math import inf
 import trio
 
 from microos._base.types import SessionId
+from microos.errors import NoQuorumError
+
+ABANDONED = "history_replaced"
+"""The reason of the error that `abandoned_error` returns."""
+
+
+def abandoned_error() -> NoQuorumError:
+    """Return the error for a command whose session was opened in a replaced history."""
+    return NoQuorumError(
+        "the command was not sent: the cluster's history was replaced, which ended the command's "
+        "session; try again",
+        reason=ABANDONED,
+    )
 
 
 class NodeSession:
     """A session that this node owns."""
 
     def __init__(
-        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float]
+        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float], history: int = 0
     ) -> None:
         self.id = id
+        self.history = history
+        """The value of `MachineRegistry.history` in which `id` is meaningful."""
         self.ttl = ttl
         self.deadline = deadline
         """The time on the node's clock until which the session is guaranteed to be valid."""

@@ -50,7 +50,7 @@ from microos._base.duration import DerivedTimeouts
 from microos._base.types import NodeId, SessionId
 from microos._cluster.consensus.failover import MemberChooser
 from microos._cluster.consensus.parts import GroupParts
-from microos._cluster.consensus.session import NodeSession
+from microos._cluster.consensus.session import NodeSession, abandoned_error
 from microos._cluster.consensus.session_expiry import (
     KeepAliveRequest,
     KeepAliveResponse,
@@ -110,6 +110,7 @@ class SessionManager:
         self._probe_link = parts.transport.links.probe
         self._calls = parts.transport.calls
         self._members = parts.members
+        self._registry = parts.machines
         self._own: dict[float, NodeSession] = {}
         """This node's sessions, keyed by TTL."""
         self._opening = trio.Lock()
@@ -192,7 +193,8 @@ class SessionManager:
         result = await self._submit(LogCommand(0, 0, nonce, 0, body), deadline)
         match decode_system_result(result):
             case OpenSessionResult(session):
-                return NodeSession(session, ttl, self._local_expiry(sent, ttl), self._clock.now)
+                expiry = self._local_expiry(sent, ttl)
+                return NodeSession(session, ttl, expiry, self._clock.now, self._registry.history)
             case CommandRejected() as rejection:
                 raise rejection.to_error()
             case other:
@@ -229,6 +231,8 @@ class SessionManager:
                 await session.freed.park()
             if scope.cancelled_caught:
                 raise NoQuorumError(f"the command was not sent: {self._consensus.reason()}")
+        if session.history != self._registry.history:
+            raise abandoned_error()  # The new history may have given its ID to another session.
         sequence = session.begin()
         try:
             command = LogCommand(machine, session.id, sequence, session.acknowledged, body)
@@ -439,3 +443,4 @@ class SessionManager:
         for session in self._own.values():
             session.end("expired")
         self._own.clear()
+        self._sent.clear()  # A late response must not affect a new session with the same ID.

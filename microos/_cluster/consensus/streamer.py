@@ -16,13 +16,16 @@ contended locks in batches, unless it is waiting for a lock itself.
 
 Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
 a follower on a slow link needs only one snapshot.
+
+A stream resumes at the follower's position only if that position is part of this member's history
+(`raft/lineage.py`). Otherwise it starts with `FeedHistoryReplaced`, which ends the follower's
+leases, so a member must have a majority's confirmation before it says so.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from math import inf
 from weakref import ref
 
 import msgspec
@@ -37,11 +40,14 @@ from microos._cluster.consensus.feed import (
     BARRIER,
     COMMIT,
     FEED,
+    IS_REPLACED,
     PROBE,
     PROBE_AGE,
     VACANCY,
     CommitResponse,
     FeedEntries,
+    FeedHistoryReplaced,
+    FeedRequest,
     FeedResponse,
     FeedSnapshotChunk,
     decode_commit_request,
@@ -51,6 +57,7 @@ from microos._cluster.consensus.group import MemberGroup
 from microos._cluster.consensus.log import ReplicatedLog
 from microos._cluster.consensus.parts import GroupParts
 from microos._cluster.consensus.views import ClientViews
+from microos._cluster.formation.join import ClusterFinder
 from microos._security.access import Actor, on_behalf_of
 from microos.errors import (
     OverloadedError,
@@ -59,7 +66,8 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.raft.composite import CompositeMachine
-from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark, decode_command
+from microos.raft.entry import EntryKind, InitialCluster, RaftEntry, SnapshotMark, decode_command
+from microos.raft.lineage import first_replaced, tenure_at
 from microos.raft.log import entry_size
 from microos.raft.machine import TypedMachine
 
@@ -116,7 +124,7 @@ class _SharedSnapshot:
 class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
-    def __init__(self, parts: GroupParts, log: ReplicatedLog) -> None:
+    def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
         local, calls, machines = parts.local, parts.transport.calls, parts.machines
         self._registry = machines
         self._access = parts.access_control.policy
@@ -125,6 +133,7 @@ class StateStreamer:
         self._clock = local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover
         self._log = log
+        self._finder = finder
         self._members_only = machines.members_only
         self._streams = CancelScopes()
         self._progress: dict[NodeId, _StreamProgress] = {}
@@ -135,10 +144,9 @@ class StateStreamer:
         """
         self._snapshot: Callable[[], _SharedSnapshot | None] = lambda: None
         """A weak reference to the latest snapshot, which lives while a stream is sending it."""
-        self._confirmed_at = -inf
-        """The start time of the last successful read barrier that served a probe."""
         calls.serve(FEED, self._feed, while_draining=True)
         calls.serve(COMMIT, self._commit, while_draining=True)
+        calls.serve(IS_REPLACED, self._is_replaced)
         calls.serve(VACANCY, self._vacancy)
         calls.serve(BARRIER, self._barrier, while_draining=True)
         calls.serve(PROBE, self._probe, while_draining=True)
@@ -221,11 +229,17 @@ class StateStreamer:
         # Time out before the client does, so that the client receives a descriptive error.
         deadline = call.deadline - self._failover_timeout / 8
         group = await self._log.wait_member(deadline)
-        now = self._clock.now()
-        if now >= self._confirmed_at + PROBE_AGE:
+        freshness = group.freshness
+        if freshness.is_stale or self._clock.now() >= freshness.confirmed_at + PROBE_AGE:
             await group.barrier(deadline)
-            self._confirmed_at = now
         return encode(self._last_client_entry(group))
+
+    async def _is_replaced(self, call: IncomingCall) -> bytes:
+        group = await self._log.wait_member(call.deadline)
+        follow = decode_feed_request(call.body)
+        notice = await self._check_history(group, follow)
+        # Members have their own way into another epoch (`formation/epochs.py`).
+        return encode(notice is not None and notice.epoch == follow.epoch)
 
     async def _feed(self, call: IncomingCall) -> bytes:
         if call.streams is None:
@@ -238,16 +252,14 @@ class StateStreamer:
         if follow.needs_all:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
-        is_same = (follow.cluster, follow.epoch) == (self._local.cluster_id, group.machines.epoch)
-        position = follow.index if is_same else Index(0)
-        if position > group.machines.applied and group.leads():
-            # A follower can apply an entry while the leader is still writing it to disk.
-            await group.barrier(self._clock.now() + self._failover_timeout)
-        if position > group.machines.applied:
-            raise UnavailableError("this member's state is older than the client's")
+        replaced = await self._check_history(group, follow)
+        can_resume = replaced is None and tenure_at(group.machines.tenures, follow.index)
+        position = follow.index if can_resume and not follow.needs_snapshot else Index(0)
         results = call.streams.results
         with self._open_stream(registered_id(call.caller)):
-            if follow.needs_all:
+            if replaced is not None:
+                await results.send(encode(replaced))
+            elif follow.needs_all:
                 for chunk in self._full_snapshot(group):
                     await results.send(encode(chunk))
                 results.end()
@@ -281,6 +293,39 @@ class StateStreamer:
                 if self._progress.get(call.caller) is stream:
                     del self._progress[call.caller]
         return b""
+
+    async def _check_history(
+        self, group: MemberGroup, follow: FeedRequest
+    ) -> FeedHistoryReplaced | None:
+        """Return the notice for a follower whose history has been replaced, or else None.
+
+        Raises:
+            UnavailableError: If this member can't tell, because it may be the one that is behind.
+        """
+        if not follow.cluster or self._includes(group.machines, follow):
+            return None
+        # The follower only applies committed entries. After a read barrier, this member has all of
+        # those too, unless the cluster has lost them.
+        await group.barrier(self._clock.now() + self._failover_timeout)
+        machines, cluster = group.machines, self._local.cluster_id
+        if self._includes(machines, follow):
+            return None
+        if follow.cluster != cluster:
+            return FeedHistoryReplaced(cluster, machines.epoch, Index(1))
+        # The voters of an epoch that has just ended still form a majority for a moment.
+        ours = InitialCluster(cluster, machines.epoch)
+        if follow.epoch > machines.epoch and self._finder.in_later_epoch(ours):
+            raise UnavailableError("this member has yet to join the client's cluster epoch")
+        forked_at = first_replaced(machines.tenures, follow.tenure)
+        return FeedHistoryReplaced(cluster, machines.epoch, forked_at)
+
+    def _includes(self, machines: CompositeMachine, follow: FeedRequest) -> bool:
+        """Return whether this member has applied the same entries as a follower, if not more."""
+        if (follow.cluster, follow.epoch) != (self._local.cluster_id, machines.epoch):
+            return False
+        # A follower that predates all known tenures is merely far behind, and gets a snapshot.
+        tenure = tenure_at(machines.tenures, follow.index)
+        return follow.index <= machines.applied and tenure in (None, follow.tenure)
 
     def _open_stream(self, machine_id: NodeId) -> AbstractContextManager[trio.CancelScope]:
         """Admit a stream. At the limit, the machine with the most streams has to give one up."""

@@ -153,7 +153,7 @@ class UntrustedClient:
     async def _save(self) -> None:
         """Save the members' keys, so that the next process can find and authenticate them."""
         credentials = self._keys.credentials
-        if credentials.cluster.changes > self._saved.cluster.changes:
+        if credentials.cluster.changes != self._saved.cluster.changes:
             async with self._local.open_key_store() as disk:
                 await write_small(disk, FILE, encode(credentials))
             self._saved = credentials

@@ -310,6 +310,7 @@ class Cluster(AccountAccess):
             m.node is not None
             # Check this first, because it is cheap and usually false.
             and m.node._kernel.readiness.is_ready
+            and not m.node._kernel.log.is_stale
             and (s := m.node.statistics())
             and s.members_alive == len(running)
             and s.leader

@@ -12,12 +12,12 @@ A scenario may contain several clusters, so terms and indexes are tracked per cl
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
 from microos._base.hashing import xxh3
-from microos._cluster.diagnostics import ClusterEstablished
+from microos._cluster.diagnostics import ClusterEstablished, HistoryReplaced
 from microos.gossip.diagnostics import MemberDied
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.settings import GossipSettings
@@ -55,6 +55,7 @@ class ClusterChecks:
         self._leaders: dict[tuple[str, int], tuple[int, int]] = {}
         self._digests: dict[tuple[str, int, bool], tuple[int, int]] = {}
         self._departed = departed
+        self._unaware: set[int] = set()
 
     def note(self, note: ObservedEvent) -> None:
         """Check a diagnostic event and the state of the node that emitted it."""
@@ -63,6 +64,8 @@ class ClusterChecks:
         match note.what:
             case ClusterEstablished(cluster, epoch):
                 self._cluster[note.node] = f"{cluster}/{epoch}"
+            case HistoryReplaced():
+                self._unaware.discard(note.node)
             case BecameLeader(term):
                 self._lead(term, note)
             case CommitAdvanced(index) if index % DIGEST_EVERY == 0:
@@ -71,6 +74,16 @@ class ClusterChecks:
                 self._sim.fail(
                     "safety", "gossip.left_is_not_dead", f"n{note.node} reports {node} dead"
                 )
+
+    def forget_history(self, unaware: Iterable[int]) -> None:
+        """Allow terms and indexes to be used again, because the voters' disks were rolled back.
+
+        Args:
+            unaware: The nodes that keep running. They aren't compared until they have noticed.
+        """
+        self._leaders.clear()
+        self._digests.clear()
+        self._unaware = set(unaware)
 
     def _lead(self, term: int, note: ObservedEvent) -> None:
         leader = (note.node, note.boot)
@@ -83,6 +96,8 @@ class ClusterChecks:
             )
 
     def _compare(self, number: int) -> None:
+        if number in self._unaware:
+            return
         node = self._machines[number].node
         state = node._kernel.log.digest() if node is not None else None
         # Each untrusted client holds its own view of the state.
