@@ -19,6 +19,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
+from math import ceil
 from pathlib import Path
 from typing import Protocol
 
@@ -73,7 +74,7 @@ class Comparison(msgspec.Struct, frozen=True):
 def summarize(latencies: list[float], seconds: float) -> Round:
     """Compute a round's throughput and percentiles from its latencies, given in seconds."""
     ordered = sorted(latencies)
-    percentiles = [ordered[int(share * (len(ordered) - 1))] * 1000 for share in (0.5, 0.99)]
+    percentiles = [ordered[ceil(share * len(ordered)) - 1] * 1000 for share in (0.5, 0.99)]
     return Round(len(ordered) / seconds, *percentiles)
 
 

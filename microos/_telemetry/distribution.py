@@ -31,6 +31,12 @@ _Index = Annotated[int, msgspec.Meta(ge=-1075 * FACTOR, le=1024 * FACTOR)]
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
+def nearest_rank(fraction: float, count: float) -> int:
+    """Return the position of a quantile among `count` sorted values, starting at 1."""
+    # Without the rounding, 0.07 * 100 would be slightly more than 7, and select the eighth value.
+    return max(1, ceil(round(fraction * count, 9)))
+
+
 class Distribution(msgspec.Struct, array_like=True, gc=False):
     """An exponential histogram of measured values, from which quantiles can be estimated.
 
@@ -150,16 +156,19 @@ class Distribution(msgspec.Struct, array_like=True, gc=False):
     def quantile(self, fraction: float) -> float:
         """Return an estimate of a quantile, or 0 if the distribution is empty.
 
+        The quantile is the smallest value that at least `fraction` of the values don't exceed (the
+        nearest-rank method). With fewer than 100 values, the 99th percentile is thus the maximum.
+
         Args:
             fraction: The quantile, from 0 to 1. For example, 0.99 is the 99th percentile.
         """
-        rank = fraction * (self.count - 1) - self.not_positive
-        if rank < 0:
+        rank = nearest_rank(fraction, self.count) - self.not_positive
+        if rank <= 0:
             return 0.0
         index = None
         for index in sorted(self.buckets):
             rank -= self.buckets[index]
-            if rank < 0:
+            if rank <= 0:
                 break
         return 0.0 if index is None else self._middle(index)
 

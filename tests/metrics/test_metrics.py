@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from math import ceil
 from random import Random
 
 import pytest
@@ -45,7 +46,7 @@ def test_every_node_returns_the_exact_sum_and_quantiles_of_all_nodes() -> None:
             took_all = await node.metrics.cluster("order_seconds")
             assert took_all.value == len(pooled)
             for fraction in (0.5, 0.95, 0.99):
-                exact = pooled[int(fraction * (len(pooled) - 1))]
+                exact = pooled[max(1, ceil(fraction * len(pooled))) - 1]
                 assert took_all.quantile(fraction) == pytest.approx(exact, rel=0.02)
         assert (await cluster[0].metrics.cluster("orders_total")).value == 60.0
         with pytest.raises(ValueError, match="metric 'odrers' was not found on any node"):
@@ -171,7 +172,7 @@ def test_every_node_returns_the_calls_of_all_nodes_to_a_service() -> None:
                     assert took.count == len(expected)
                     if expected:
                         assert took.mean == pytest.approx(sum(expected) / len(expected), rel=0.05)
-                        p95 = expected[int(0.95 * (len(expected) - 1))]
+                        p95 = expected[ceil(0.95 * len(expected)) - 1]
                         assert took.quantile(0.95) == pytest.approx(p95, rel=0.05)
         assert (await cluster[0].metrics.calls("work")).endpoints == {}
 

@@ -20,6 +20,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
 
+from microos._telemetry.distribution import nearest_rank
 from microos.discovery._discovery import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
 from microos.router._policy import Policy
@@ -131,7 +132,7 @@ class Model:
     def quantile(self, ratio: float, *, without: int | None = None) -> float:
         """Return a latency quantile in seconds. An expired call counts as its full timeout."""
         found = sorted(x for n, xs in self.latencies.items() if n != without for x in xs)
-        return found[int(ratio * (len(found) - 1))]
+        return found[nearest_rank(ratio, len(found)) - 1]
 
     def _schedule(self, time: float, event: Callable[[], None]) -> None:
         heapq.heappush(self._events, (time, next(self._order), event))

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from microos._telemetry import distribution as distribution_module
@@ -24,10 +24,15 @@ def distribution_of(found: Sequence[float]) -> Distribution:
     return distribution
 
 
-@given(values.filter(bool), st.floats(0.0, 1.0))
-def test_a_quantile_is_as_accurate_as_documented(found: list[float], fraction: float) -> None:
+@given(values.filter(bool), st.integers(0, 100))
+@example([0.001] * 4 + [1.0], 99)
+@example([0.0] * 4 + [1.0], 99)
+@example([0.001] * 7 + [1.0] * 18, 28)  # In floating point, 0.28 * 25 is slightly more than 7.
+def test_a_quantile_is_the_value_at_the_nearest_rank(found: list[float], percent: int) -> None:
     distribution = distribution_of(found)
-    exact = max(sorted(found)[int(fraction * (len(found) - 1))], 0.0)
+    fraction = percent / 100
+    covering = [x for x in found if 100 * sum(y <= x for y in found) >= percent * len(found)]
+    exact = max(min(covering), 0.0)
 
     assert distribution.quantile(fraction) == pytest.approx(exact, rel=distribution.error + 1e-9)
     assert distribution.error < 0.0055
