@@ -12,7 +12,8 @@ lost response. If the retry actually came from an attacker, the legitimate clien
 invalidated token, and the login is revoked when that client next tries to refresh.
 
 Expiry is based on the timestamps in the Raft log, so all nodes agree on when an entry expires.
-These timestamps don't advance while the cluster is down.
+These timestamps don't advance while the cluster is down, which is safe for revocations. A code or a
+refresh token must not outlive its TTL, so its age is also checked against the wall clock.
 
 Untrusted clients receive the rules and the public keys, but never private keys, hashes, logins,
 codes or revocations. They learn only that something was invalidated, and then ask a member about
@@ -257,7 +258,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
                     del self.codes[next(iter(self.codes))]
                 ends = now + CODE_TTL * SECOND
                 self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
-                self.codes[code.digest] = msgspec.structs.replace(code, ends=ends, login="")
+                self.codes[code.digest] = msgspec.structs.replace(
+                    code, ends=ends, login="", issued=command.audit_context.time
+                )
                 self._log(command, "log in", code.account, f"with {code.client}")
                 return AuthCommandApplied()
             case ExchangeCode():
@@ -333,6 +336,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             raise _invalid_grant(
                 "the authorization code is invalid, has expired, or was issued to another client"
             )
+        if command.audit_context.time >= code.issued + CODE_TTL * 1000:
+            del self.codes[command.digest]
+            raise _invalid_grant("the authorization code has expired")
         if code.login:
             if code.login in self.logins:
                 self._log(command, "end login", code.account, "authorization code reuse detected")
@@ -361,6 +367,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             command.refresh,
             now + LOGIN_TTL * SECOND,
             command.expires,
+            refreshed=command.audit_context.time,
         )
         self.logins[login.id] = login
         return LoginGranted(login)
@@ -383,6 +390,9 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
         if command.audit_context.time >= login.expires:
             del self.logins[login.id]
             raise _invalid_grant("the login has reached its maximum age (auth.login_ttl)")
+        if command.audit_context.time >= login.refreshed + LOGIN_TTL * 1000:
+            del self.logins[login.id]
+            raise _invalid_grant("the refresh token has expired")
         is_retry = command.refresh == login.previous and now < login.previous_ends
         if command.refresh != login.refresh and not is_retry:
             self._revoke(login.id, login.account, now)
@@ -397,6 +407,7 @@ class AuthMachine(TypedMachine[AuthCommand, AuthResult, _AuthState]):
             login,
             refresh=command.next,
             ends=ends,
+            refreshed=command.audit_context.time,
             previous=command.refresh,
             previous_ends=0 if is_retry else now + RETRY_WINDOW * SECOND,
         )

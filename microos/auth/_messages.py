@@ -101,6 +101,8 @@ class StoredLogin(msgspec.Struct, frozen=True, array_like=True):
     previous: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The previous refresh token's digest, which is accepted once more until `previous_ends`."""
     previous_ends: LogTime = 0
+    refreshed: int = 0
+    """When the current refresh token was issued, as Unix time in milliseconds."""
 
 
 class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
@@ -118,6 +120,8 @@ class AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the login that the code was exchanged for. Reusing the code revokes that login."""
     valid_from: Number = 0
     """The user's `valid_from`, as seen by the node that checked the password."""
+    issued: int = 0
+    """When the code was issued, as Unix time in milliseconds."""
 
 
 # Commands.

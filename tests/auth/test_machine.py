@@ -408,3 +408,27 @@ def test_logins_and_rejections_do_not_evict_other_records_from_the_audit_log(
     for mode in ("off", "enforce") * 4:
         log.do(SetPolicyMode(ABOUT, mode))
     assert [record.action for record in log.machine.audit] == ["set policy mode"] * 5
+
+
+def test_codes_and_refresh_tokens_expire_although_log_time_paused() -> None:
+    def after(seconds: int) -> AuditContext:
+        return AuditContext(ABOUT.time + seconds * 1000, "ann", "n0")
+
+    def exchange(code: int, about: AuditContext) -> AuthResult | CommandRejected:
+        log.authorize(code, "web", "ann")
+        return log.do(
+            ExchangeCode(about, secret(code), "web", "https://x", "challenge", str(code), secret(9))
+        )
+
+    log = Log()
+    for name in ("web", "ann"):
+        log.do(CreateAccount(ABOUT, StoredAccount(name)))
+
+    assert isinstance(exchange(1, after(CODE_TTL)), CommandRejected)
+    assert isinstance(exchange(2, ABOUT), LoginGranted)
+    in_time = RefreshLogin(after(LOGIN_TTL - 1), "web", "2", secret(9), secret(10))
+    assert isinstance(log.do(in_time), LoginGranted)
+    still_in_time = RefreshLogin(after(LOGIN_TTL + 1), "web", "2", secret(10), secret(11))
+    assert isinstance(log.do(still_in_time), LoginGranted)
+    too_late = RefreshLogin(after(2 * LOGIN_TTL + 1), "web", "2", secret(11), secret(12))
+    assert isinstance(log.do(too_late), CommandRejected)

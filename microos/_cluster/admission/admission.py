@@ -311,7 +311,7 @@ class AdmissionController:
                 token = self.registry.tokens.get(hashlib.sha256(request.token).digest())
                 if token is None or not token.uses:
                     return Bye("token_unknown" if token is None else "token_used")
-                if token.expires_at <= self.registry.time:
+                if token.has_expired(self.registry.time, self._audit_context()):
                     return Bye("token_expired")
                 if token.client_only and not member.is_client:
                     return Bye("client_only")

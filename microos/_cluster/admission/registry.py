@@ -8,7 +8,8 @@ one copy per member, encrypted with that member's public key, so a revoked membe
 next traffic key. The secrets that protect stored values are in turn encrypted with the traffic key.
 The machines of clients are registered too, but get no copy.
 
-Expiry is measured in log time, so all nodes agree on when a token expires.
+A token expires when its TTL has passed in log time or on the wall clock, whichever comes first. Log
+time pauses while the cluster is down, and a wall clock can be set back.
 """
 
 from __future__ import annotations
@@ -55,9 +56,12 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True):
     uses: int
     """The number of times that the token can still be used."""
     client_only: bool = False
+    expires_at_wall: int = 0
+    """The expiration time, as Unix time in milliseconds."""
 
-    def is_valid(self, now: int) -> bool:
-        return self.uses > 0 and now < self.expires_at
+    def has_expired(self, now: int, about: AuditContext) -> bool:
+        """Return whether the token has expired, given a command's log time and audit context."""
+        return now >= self.expires_at or about.time >= self.expires_at_wall
 
 
 class RegisterFirstMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -217,10 +221,14 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
                 raise RejectedError("the cluster has no members yet")
             case CreateJoinToken(about, digest, services, ttl, uses, client_only):
                 if len(self.tokens) >= limits.JOIN_TOKENS_MAX:
-                    ended = (d for d, token in self.tokens.items() if not token.is_valid(now))
+                    ended = (
+                        d
+                        for d, token in self.tokens.items()
+                        if not token.uses or token.has_expired(now, about)
+                    )
                     del self.tokens[next(ended, next(iter(self.tokens)))]
                 self.tokens[digest] = JoinTokenRecord(
-                    digest, services, now + ttl, uses, client_only
+                    digest, services, now + ttl, uses, client_only, about.time + ttl // 1000
                 )
                 self._log(about, "create join token", ", ".join(services))
             case RegisterMember(about, b"", member):
@@ -256,7 +264,7 @@ class MemberRegistry(TypedMachine[RegistryCommand, RegistryCommandApplied, _Regi
             return  # This is a retry of a request that already succeeded.
         if token is None:
             raise _denial("token_unknown", "the join token is unknown to this cluster")
-        if token.expires_at <= now:
+        if token.has_expired(now, command.about):
             raise _denial("token_expired", "the join token has expired")
         if not token.uses:
             raise _denial("token_used", "the join token has already been used")

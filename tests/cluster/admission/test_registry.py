@@ -108,3 +108,11 @@ def test_full_registry_evicts_only_revoked_members() -> None:
     assert log.do(RegisterMember(ABOUT, b"1", member("late", 1000))) == ""
 
     assert "n7" not in log.registry.members
+
+
+def test_a_token_expires_although_log_time_paused_while_the_cluster_was_down() -> None:
+    log = Log()
+    log.offer(b"1")
+    an_hour_later = AuditContext(ABOUT.time + 3600_000, "ann", "a")
+
+    assert log.do(RegisterMember(an_hour_later, b"1", member("b", 2))) == "token_expired"
