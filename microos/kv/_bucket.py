@@ -103,6 +103,14 @@ class _KeyAbsentError(Exception):
     """Aborts an update because the key doesn't exist."""
 
 
+class _Scanned(NamedTuple):
+    """An entry that a scan has read, but not yet yielded."""
+
+    name: bytes
+    entry: bytes
+    read_at: float
+
+
 class Bucket(Handle, Generic[T]):
     """A namespace of keys in the key-value store, whose values all have type `T`.
 
@@ -298,7 +306,7 @@ class Bucket(Handle, Generic[T]):
 
         page = ScanPage([], False)
 
-        async def read_page(last: bytes) -> tuple[list[tuple[Any, bytes]], bytes, bool]:
+        async def read_page(last: bytes) -> tuple[list[tuple[Any, _Scanned]], bytes, bool]:
             nonlocal page
             if not page.names:
                 page = await self._scan_page(start, last, wait)
@@ -306,12 +314,27 @@ class Bucket(Handle, Generic[T]):
             # bound memory usage.
             names, rest = page.names[: limits.KV_BULK_KEYS], page.names[limits.KV_BULK_KEYS :]
             keys: Any = [self._decode_key(name) for name in names] if as_strings else names
+            read_at = self._now()
             entries = await self._read_all(names, self._is_consistency_one(None), wait)
-            found = values_of(keys, entries)
+            found = [
+                (key, _Scanned(name, entry, read_at))
+                for key, name, entry in zip(keys, names, entries, strict=True)
+                if entry is not None and not is_tombstone(entry)
+            ]
             page = ScanPage(rest, page.is_last)
             return found, names[-1] if names else last, page.is_last and not rest
 
-        return Scan(read_page, b"" if after is None else _encode_key(after), self._decode_value)
+        first = b"" if after is None else _encode_key(after)
+        refresh = partial(self._unexpired_value, wait=wait)
+        return Scan(read_page, first, self._decode_value, refresh=refresh)
+
+    async def _unexpired_value(self, scanned: _Scanned, *, wait: float) -> bytes | None:
+        """Return a scanned value, rereading it if its TTL has passed since its page was read."""
+        ttl_ms = expiry_of(scanned.entry)
+        if not ttl_ms or self._now() < scanned.read_at + ttl_ms / 1000.0:
+            return value_of(scanned.entry)
+        (entry,) = await self._read_all([scanned.name], self._is_consistency_one(None), wait)
+        return None if entry is None or is_tombstone(entry) else value_of(entry)
 
     def _decode_key(self, key: bytes) -> str:
         try:
@@ -762,6 +785,10 @@ class Bucket(Handle, Generic[T]):
         Args:
             known: The header of the entry that the caller read most recently.
         """
+        raise NotImplementedError
+
+    def _now(self) -> float:
+        """Return the monotonic time in seconds."""
         raise NotImplementedError
 
     async def _sleep(self, seconds: float) -> None:

@@ -4,7 +4,7 @@
     read    ─▶ query, on this node or on a member (`_cluster/consensus/queries.py`)
     update  ─▶ wait for the key's turn at the leader ─▶ compute ─▶ conditional write
     watch   ◀─ one long poll per node, which reports the hashes of the changed keys
-    leader  ─▶ `DurableTick` when a key is due to expire, or when its quota differs
+    expiry  ─▶ commands that the nodes with a log submit by themselves (`_durable_expiry.py`)
 
 The version check is sufficient to make an update atomic. Updates to the same key also queue for a
 *turn* at the leader, but the sole purpose of this queue is to reduce contention: without it, the
@@ -16,7 +16,6 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from math import inf
 from typing import Annotated
 
 import msgspec
@@ -33,31 +32,28 @@ from microos._cluster.kernel import Kernel
 from microos._cluster.shutdown.handover import HandoverBacklog
 from microos._security.access import on_behalf_of
 from microos._telemetry.metric_registry import MetricFamily, Sample
-from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+)
+from microos.kv._durable_expiry import DurableExpiry
 from microos.kv._durable_machine import (
     DeclareDurableBucket,
     DurableConflict,
     DurableKeysTouched,
     DurableMachine,
     DurableNames,
-    DurableTick,
     DurableWrite,
     DurableWritten,
     Entry,
     Name,
+    TtlClockPaused,
 )
-from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.entry import SEPARATOR, bucket_of, expiry_of, pack_entry, value_of, version_of
-
-TICK_INTERVAL_MAX = 5.0
-"""The maximum interval between commands, in seconds, while any key has a TTL. A new leader's clock
-resumes from the timestamp of the last Raft log entry, so this interval limits how long a leader
-election can delay a key's expiry.
-"""
-
-TICK_INTERVAL_MIN = 0.02
-"""Minimum seconds between `DurableTick` commands."""
+from microos.ring.entry import SEPARATOR, bucket_of
 
 TURN_WAIT = 1.0
 """Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
@@ -69,7 +65,10 @@ POLL_DELAY = 0.005
 """Seconds to wait between polls, so that changes are reported in batches."""
 
 RETRY_DELAY = 0.1
-"""Seconds before retrying a failed tick or poll, or rechecking the voters' data directories."""
+"""Seconds before retrying a failed poll, or rechecking the voters' data directories."""
+
+PAUSED_CLOCK_DELAY = 0.01
+"""Seconds before resubmitting a write that arrived before the leader had resumed the TTL clock."""
 
 DENIED_POLL_DELAY = 1.0
 """Seconds between rereads of all watched keys while a member denies the poll."""
@@ -151,8 +150,7 @@ class DurableStore:
         self._settings = kernel.settings.kv
         self.machine = DurableMachine()
         self.declared = kernel.machines.attach(DurableNames)
-        self._applied_at = self._clock.now()
-        """The local time at which the state machine's clock last advanced."""
+        self._expiry = DurableExpiry(kernel, self.machine)
         self._applied = trio.Event()
         self._recent: deque[tuple[int, bytes, int]] = deque()
         """The revision, bucket and name hash of each change since `_recent_after`."""
@@ -169,6 +167,7 @@ class DurableStore:
             _decode_request,
             _decode_response,
             self._read,
+            prepare=self._prepare_read,
             authorize=self._authorize_read,
             redact=self._redact,
         )
@@ -178,6 +177,7 @@ class DurableStore:
             _decode_name,
             _decode_entry,
             self._read_in_turn,
+            prepare=lambda name, deadline: self._wait_decided([name], deadline),
             wait=TURN_WAIT,
             authorize=self._authorize_update,
         )
@@ -191,11 +191,9 @@ class DurableStore:
             authorize=lambda poll: self._require("kv.read", poll.buckets),
         )
         kernel.machines.register(self.machine, self._on_event, members_only=True)
-        kernel.telemetry.subscribe(BecameLeader, lambda event: self._wake())
         kernel.machines.on_cluster_replaced(lambda: self._wake_watchers(None))
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
-            kernel.tasks.on_start(self._tick)
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
 
     def _keys_at_risk(self) -> HandoverBacklog | None:
@@ -237,12 +235,22 @@ class DurableStore:
             await self._reads.query(EndUpdateTurn(name), deadline, prefer=self._kernel.log.leader)
 
     async def submit(
-        self, command: DurableWrite | DurableTick, deadline: float
+        self, write: DurableWrite, deadline: float
     ) -> DurableWritten | DurableConflict:
-        """Commit a command. Raises the same errors as `kernel.log.execute`."""
-        return await self._kernel.log.execute(
-            DurableMachine, command, timeout=deadline - self._clock.now()
-        )
+        """Commit a write. Raises the same errors as `kernel.log.execute`."""
+        write = replace(write, awaits_clock=True)
+        while True:
+            timeout = deadline - self._clock.now()
+            result = await self._kernel.log.execute(DurableMachine, write, timeout=timeout)
+            if not isinstance(result, TtlClockPaused):
+                return result
+            retry_at = self._clock.now() + PAUSED_CLOCK_DELAY
+            if retry_at >= deadline:
+                raise NoQuorumError(
+                    "nothing was written, because the new leader wasn't ready to measure TTLs in "
+                    "time; it is safe to retry"
+                )
+            await self._clock.sleep_until(retry_at)
 
     async def declare(self, bucket: str, deadline: float) -> None:
         """Reserve a bucket name for durable use. Raises the same errors as `submit`."""
@@ -361,6 +369,9 @@ class DurableStore:
         return replace(response, usage=replace(response.usage, buckets=tuple(readable)))
 
     def _on_event(self, event: object) -> None:
+        if isinstance(event, TtlClockPaused):
+            self._expiry.request_clock()
+            return
         revision = self.machine.revision
         if isinstance(event, DurableKeysTouched):
             for name in event.names:
@@ -372,22 +383,24 @@ class DurableStore:
             self._recent.clear()
             self._recent_after = revision
             self._restores += 1
-        self._applied_at = self._clock.now()
-        self._wake()
-
-    def _wake(self) -> None:
+        self._expiry.applied()
         self._applied.set()
         self._applied = trio.Event()
 
-    def _entry(self, name: bytes) -> bytes | None:
-        """Return an entry, with its TTL reduced by the time since the last command."""
-        entry = self.machine.get(name)
-        if entry is None or not expiry_of(entry):
-            return entry
-        ttl_ms = expiry_of(entry) - int((self._clock.now() - self._applied_at) * 1000.0)
-        # Only a Raft command may expire a key. Otherwise an expired key could reappear when read
-        # from a node with a slower clock.
-        return pack_entry(version_of(entry), expiry=max(1, ttl_ms), flags=0, value=value_of(entry))
+    async def _prepare_read(self, request: DurableReadRequest, deadline: float) -> None:
+        if isinstance(request, DurableGet):
+            await self._wait_decided(request.names, deadline)
+
+    async def _wait_decided(self, names: Sequence[bytes], deadline: float) -> None:
+        restores = self._restores
+        await self._expiry.wait_decided(names, deadline)
+        self._require_same_state(restores)
+
+    def _require_same_state(self, restores: int) -> None:
+        if self._restores != restores:  # A restore may have emptied the state machine.
+            raise UnavailableError(
+                "the member's replicated state was replaced while the request was waiting"
+            )
 
     async def _read(self, request: DurableReadRequest) -> DurableReadResponse:
         machine = self.machine
@@ -395,7 +408,7 @@ class DurableStore:
             case DurableGet(names):
                 entries, size = [], 0
                 for name in names:
-                    entries.append(entry := self._entry(name))
+                    entries.append(entry := self._expiry.entry(name))
                     size += len(entry or b"")
                     if size >= limits.KV_DURABLE_BATCH_BYTES:
                         break
@@ -414,11 +427,12 @@ class DurableStore:
     async def _read_in_turn(self, name: bytes) -> bytes | None:
         restores = self._restores
         await self._turns.take(name)
-        if self._restores != restores:  # A restore may have emptied the state machine.
-            raise UnavailableError(
-                "the member's replicated state was replaced while the update was queued"
-            )
-        return self._entry(name)
+        self._require_same_state(restores)
+        try:
+            return self._expiry.entry(name)
+        except UnavailableError:  # The key became due while the update was queued.
+            self._turns.end(name)
+            raise
 
     async def _changes_after(self, poll: PollDurableChanges) -> DurableKeyChanges:
         after, buckets = poll.after, {bucket.encode() for bucket in poll.buckets}
@@ -436,33 +450,6 @@ class DurableStore:
             if bucket in buckets:
                 hashes.append(key)
         return DurableKeyChanges(revision, hashes)
-
-    async def _tick(self) -> None:
-        """While this node is the leader, drive key expiry and replicate its quota setting."""
-        while True:
-            if self._clock.now() < (due := self._next_tick()):
-                with self._clock.timeout_at(due):
-                    await self._applied.wait()
-                continue
-            try:
-                tick = DurableTick(self._settings.durable_quota)
-                await self.submit(tick, self._clock.now() + self._settings.timeout)
-                gap = TICK_INTERVAL_MIN
-            except MicroosError:
-                gap = RETRY_DELAY
-            await self._clock.sleep_until(self._clock.now() + gap)
-
-    def _next_tick(self) -> float:
-        machine = self.machine
-        if not self._kernel.log.leads():
-            return inf
-        if machine.quota != self._settings.durable_quota:
-            return -inf
-        if machine.next_expiry is None:
-            return inf
-        return self._applied_at + min(
-            TICK_INTERVAL_MAX, (machine.next_expiry - machine.clock) / 1000.0
-        )
 
     def _metrics(self) -> Iterator[MetricFamily]:
         machine = self.machine

@@ -191,6 +191,9 @@ class DurableBucket(Bucket[T]):
                 await changed.wait()
         return b""
 
+    def _now(self) -> float:
+        return self._clock.now()
+
     async def _sleep(self, seconds: float) -> None:
         await self._driver.sleep(seconds)
 

@@ -12,9 +12,9 @@ Invariants:
 - A key's version consists of the write's revision followed by the key's position within the
   command. Revisions include the cluster epoch, so a version is never reused, even after a recovery
   or a restore.
-- TTLs are measured on the state machine's own clock, which advances with the Raft log's timestamps
-  but doesn't jump when the cluster epoch changes. A key restored from a backup therefore retains
-  its remaining TTL, regardless of the new cluster's timestamps.
+- TTLs are measured on the state machine's own clock (`_ttl_clock.py`). A write that depends on the
+  time isn't applied until the new leader has resumed that clock. It could otherwise find a key that
+  has expired, or set a TTL from which the preceding downtime would then be deducted.
 - Command results never contain values, because results are cached in session state, which is also
   replicated to client nodes.
 """
@@ -30,6 +30,7 @@ from microos._base import limits
 from microos._base.types import SessionId, pack_position, unpack_position
 from microos._security.access import Authorizer
 from microos.errors import LimitError, RemoteProtocolError
+from microos.kv._ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
 from microos.raft.machine import TypedMachine
 from microos.ring.entry import (
@@ -77,6 +78,8 @@ class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The TTL in milliseconds. 0 means no expiry, and None preserves the current expiry."""
     condition: _Version | None = None
     """The version that the keys must have, or `NO_VERSION` if they must be absent."""
+    awaits_clock: bool = False
+    """Whether to turn the write away while the clock is paused, which the submitter must handle."""
 
 
 class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -93,8 +96,15 @@ class DurableConflict(msgspec.Struct, frozen=True, array_like=True, tag=2):
     found: _Version
 
 
-Command = DurableWrite | DurableTick
-Result = DurableWritten | DurableConflict
+class TtlClockPaused(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The command had no effect, because the clock isn't running in the term that it requires.
+
+    For a write, this is also an event, which asks the leader to resume the clock.
+    """
+
+
+Command = DurableWrite | DurableTick | RecordWallClock | ResumeTtlClock
+Result = DurableWritten | DurableConflict | TtlClockPaused
 
 
 class DurableKeysTouched(msgspec.Struct, frozen=True):
@@ -110,6 +120,8 @@ class _DurableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     quota: _Number = limits.KV_DURABLE_QUOTA
     names: list[bytes] = []
     entries: list[Entry] = []
+    clock_term: EpochTerm = (0, 0)
+    wall_offsets: list[tuple[str, int]] = []
 
 
 class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
@@ -128,8 +140,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         """The revision of the last command."""
         self._log_time = state.log_time
         """The Raft log timestamp of the last command, in milliseconds."""
-        self.clock = state.clock
-        """The time against which TTLs are measured, in milliseconds."""
+        self.clock = TtlClock(state.clock, state.clock_term, dict(state.wall_offsets))
         self.quota = state.quota
         self._entries = entries = dict(zip(state.names, state.entries, strict=False))
         self._names: Any = SortedList(entries)
@@ -140,9 +151,15 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         """The number of bytes that count against the quota."""
 
     def dump(self) -> _DurableSnapshot:
-        names, entries = list(self._entries), list(self._entries.values())
         return _DurableSnapshot(
-            self.revision, self._log_time, self.clock, self.quota, names, entries
+            self.revision,
+            self._log_time,
+            self.clock.time,
+            self.quota,
+            list(self._entries),
+            list(self._entries.values()),
+            self.clock.term,
+            list(self.clock.offsets.items()),
         )
 
     def authorize(self, command: Command, access: Authorizer) -> None:
@@ -157,18 +174,42 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     ) -> Result:
         log_time = stamp.time // 1000
         if unpack_position(self.revision)[0] == stamp.epoch:
-            self.clock += max(0, log_time - self._log_time)
-        self.revision, self._log_time = pack_position(stamp.epoch, stamp.index), log_time
-        touched: list[bytes] = []
-        while self._expiries and self._expiries[0][0] <= self.clock and len(touched) < EXPIRED_MAX:
-            touched.append(self._expiries[0][1])
-            self._replace(touched[-1], None)
+            self.clock.time += max(0, log_time - self._log_time)
+        self.revision = pack_position(stamp.epoch, stamp.index)
+        self._log_time = log_time
+        is_accepted = self._consult_clock(command, stamp)
+        touched = self._remove_expired()
+        if is_accepted and isinstance(command, DurableWrite):
+            events.append(DurableKeysTouched((*touched, *[name for name, _ in command.items])))
+            return self._write(command)
+        if isinstance(command, DurableWrite):
+            events.append(TtlClockPaused())
         if isinstance(command, DurableTick):
-            events.append(DurableKeysTouched(tuple(touched)))
             self.quota = command.quota
-            return DurableWritten(self.revision)
-        events.append(DurableKeysTouched((*touched, *[name for name, _ in command.items])))
-        return self._write(command)
+        events.append(DurableKeysTouched(tuple(touched)))
+        return DurableWritten(self.revision) if is_accepted else TtlClockPaused()
+
+    def _consult_clock(self, command: Command, stamp: CommandStamp) -> bool:
+        """Apply a command's effect on the clock, and return whether the clock permits it."""
+        match command:
+            case DurableWrite(ttl=ttl, awaits_clock=True):
+                return self.clock.is_running(stamp) or not (ttl or self._expiries)
+            case RecordWallClock():
+                return self.clock.record(command, stamp)
+            case ResumeTtlClock():
+                return self.clock.resume(command, stamp, is_in_use=bool(self._expiries))
+            case _:
+                return True
+
+    def _remove_expired(self) -> list[bytes]:
+        removed: list[bytes] = []
+        while self._expiries and len(removed) < EXPIRED_MAX:
+            end, name = self._expiries[0]
+            if end > self.clock.time:
+                break
+            self._replace(name, None)
+            removed.append(name)
+        return removed
 
     def _write(self, write: DurableWrite) -> Result:
         changes: dict[bytes, bytes | None] = {}
@@ -181,7 +222,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
                 continue
             kept_ttl = 0 if current is None else expiry_of(current)
             ttl = kept_ttl if write.ttl is None else write.ttl
-            end = min(self.clock + ttl, EXPIRY_MAX) if ttl else 0
+            end = min(self.clock.time + ttl, EXPIRY_MAX) if ttl else 0
             version = version_bytes(self.revision, position)
             changes[name] = pack_entry(version, expiry=end, flags=0, value=value)
         growth = sum(_cost(n, new) - _cost(n, self._entries.get(n)) for n, new in changes.items())
@@ -222,7 +263,7 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
     def get(self, name: bytes) -> bytes | None:
         """Return a key's entry with its remaining TTL, or None if the key doesn't exist."""
         entry = self._entries.get(name)
-        entry = entry and to_wire(entry, self.clock)
+        entry = entry and to_wire(entry, self.clock.time)
         return None if entry is None or is_tombstone(entry) else entry
 
     def scan(self, prefix: bytes, after: bytes, count: int) -> list[bytes]:

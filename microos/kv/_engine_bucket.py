@@ -417,6 +417,9 @@ class EngineBucket(Bucket[T]):
                     break
         return b""
 
+    def _now(self) -> float:
+        return self._driver.deadline_after(0.0)
+
     async def _sleep(self, seconds: float) -> None:
         await self._driver.sleep(seconds)
 

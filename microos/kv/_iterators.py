@@ -51,6 +51,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         decode: Callable[[K, Any], T],
         *,
         defers_errors: bool = False,
+        refresh: Callable[[Any], Awaitable[Any]] | None = None,
     ) -> None:
         """Create a scan. This constructor is for internal use.
 
@@ -60,11 +61,14 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
             after: The key to start after.
             decode: Given a key and its data, returns the value or raises `RejectedError`.
             defers_errors: Whether to yield all remaining items before raising the first such error.
+            refresh: Given an item's data, returns the data to decode instead, or None to skip the
+                item. It is called when the item's turn comes, which may be much later.
         """
         self._read_page = read_page
         self._after = after
         self._decode = decode
         self._defers_errors = defers_errors
+        self._refresh = refresh
         self._error: RejectedError | None = None
         self._items: deque[tuple[K, Any]] = deque()
         self._is_last = False
@@ -81,12 +85,22 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
                 self._error = self._error or error
 
     async def _receive(self) -> tuple[K, Any]:
-        while not self._items:
-            if self._is_last:
-                raise self._error or StopAsyncIteration
-            items, self._after, self._is_last = await self._read_page(self._after)
-            self._items.extend(items)
-        return self._items.popleft()
+        while True:
+            while not self._items:
+                if self._is_last:
+                    raise self._error or StopAsyncIteration
+                items, self._after, self._is_last = await self._read_page(self._after)
+                self._items.extend(items)
+            if self._refresh is None:
+                return self._items.popleft()
+            key, stale = self._items.popleft()
+            try:
+                data = await self._refresh(stale)
+            except BaseException:
+                self._items.appendleft((key, stale))  # The caller may continue the scan.
+                raise
+            if data is not None:
+                return key, data
 
 
 class KeyWatch(ClosableIterator[S]):

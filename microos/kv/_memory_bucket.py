@@ -116,6 +116,9 @@ class _MemoryBucket(Bucket[T]):
         await self._sleep(WATCH_INTERVAL)
         return b""
 
+    def _now(self) -> float:
+        return _now_ms() / 1000.0
+
     async def _sleep(self, seconds: float) -> None:
         if self._is_blocking:
             time.sleep(seconds)  # noqa: ASYNC251 - a blocking bucket has no event loop

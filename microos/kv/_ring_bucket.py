@@ -345,6 +345,9 @@ class RingBucket(Bucket[T]):
         slot, name = slot_of(self._seed, key), self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known)
 
+    def _now(self) -> float:
+        return self._driver.deadline_after(0.0)
+
     async def _sleep(self, seconds: float) -> None:
         await self._driver.sleep(seconds)
 

@@ -114,7 +114,7 @@ class Leadership:
         return self._append(EntryKind.CONFIGURATION, [encode(configuration)], now)
 
     def _append(self, kind: EntryKind, data: Sequence[bytes], now: float) -> ProposalAppended:
-        time = max(self._log_time(now), self._log.last_time)
+        time = max(self.log_time(now), self._log.last_time)
         first = Index(self._log.last_index + 1)
         self._log.append(
             [
@@ -126,7 +126,7 @@ class Leadership:
         self.replication.schedule_all()
         return ProposalAppended(self._term, first, self._log.last_index)
 
-    def _log_time(self, now: float) -> int:
+    def log_time(self, now: float) -> int:
         """Return the current log time in microseconds, which advances with the leader's clock."""
         return self._start_time + int(max(0.0, now - self._elected_at) * 1e6)
 

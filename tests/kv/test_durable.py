@@ -159,7 +159,7 @@ def test_contended_increments_count_once_and_starve_no_node() -> None:
     run_cluster(scenario, 6, first=3)
 
 
-def test_a_ttl_runs_while_the_cluster_is_idle_and_pauses_while_it_is_down() -> None:
+def test_a_ttl_runs_while_the_cluster_is_idle_and_while_it_is_down() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await stock(cluster[0]).put("offer", 1, ttl=30.0)
@@ -169,15 +169,13 @@ def test_a_ttl_runs_while_the_cluster_is_idle_and_pauses_while_it_is_down() -> N
         assert item is not None
         assert item.expires == pytest.approx(12.0, abs=0.1)
 
-        await cluster.sleep(6.0)
         cluster.crash(0)
-        await cluster.sleep(100.0)
+        await cluster.sleep(6.0)
         cluster.restart(0)
         await cluster.ready()
 
-        await cluster.sleep(4.0)
         assert await stock(cluster[0]).get("offer") == 2
-        await cluster.sleep(4.0)
+        await cluster.sleep(6.0)
         assert (await cluster[0].kv.durable_usage()).size == 0
 
     run_cluster(scenario, 1)
@@ -222,7 +220,7 @@ def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
     async def original(cluster: Cluster) -> None:
         await cluster.ready()
         backups.append(await cluster[0].backup())
-        await stock(cluster[0]).put("offer", 1, ttl=20.0)
+        await stock(cluster[0]).put("offer", 1, ttl=60.0)
         versions.append(await stock(cluster[0]).put("book", 10))
         backups.append(await cluster[0].backup())
         for left in range(9, 0, -1):
@@ -230,7 +228,8 @@ def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
 
     async def replacement(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster.sleep(30.0)  # Its log time is now beyond the offer's expiry.
+        await cluster.sleep(70.0)  # Its log time is now beyond the offer's expiry.
+        cluster.shift_wall_clock(0, -70.0)
         shelf = stock(cluster[0])
         await shelf.put("pen", 1, ttl=inf)
         await cluster[0].restore(backups[1])

@@ -60,6 +60,8 @@ class MemberQuery(Generic[Q, R]):
     Args:
         respond: Computes the response on a node whose state includes every change that was
             committed before `query` was called. It may run more than once for one request.
+        prepare: Runs between the read barrier and `respond`, and may wait until the deadline that
+            it is given.
         wait: The maximum number of seconds that `respond` waits, if it is a long poll.
         authorize: Raises `UnauthorizedError` unless the current actor, an untrusted client, may
             make a request. A long poll is authorized again before it returns. Without this
@@ -79,6 +81,7 @@ class MemberQuery(Generic[Q, R]):
         decode_response: Callable[[bytes], R],
         respond: Callable[[Q], Awaitable[R]],
         *,
+        prepare: Callable[[Q, float], Awaitable[None]] | None = None,
         wait: float = 0.0,
         authorize: Callable[[Q], None] | None = None,
         redact: Callable[[R], R] = lambda response: response,
@@ -94,6 +97,7 @@ class MemberQuery(Generic[Q, R]):
         self._decode_request = decode_request
         self._decode_response = decode_response
         self._respond = respond
+        self._prepare = prepare
         self._wait = wait
         self._keeps_actor = keeps_actor
         self._final = final
@@ -164,7 +168,7 @@ class MemberQuery(Generic[Q, R]):
                 await self._kernel.log.member_barrier(call.deadline)
             authorize(request)
             with on_behalf_of(actor.get() if self._keeps_actor else None):
-                response = await self._respond(request)
+                response = await self._prepare_and_respond(request, call.deadline)
             if not self._wait:
                 return encode(redact(response))
             with on_behalf_of(await self._kernel.gateway.authenticate(call)):
@@ -178,6 +182,11 @@ class MemberQuery(Generic[Q, R]):
 
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
         await self._kernel.log.member_barrier(deadline)
+        return await self._prepare_and_respond(request, deadline)
+
+    async def _prepare_and_respond(self, request: Q, deadline: float) -> R:
+        if self._prepare is not None:
+            await self._prepare(request, deadline)
         return await self._respond(request)
 
 

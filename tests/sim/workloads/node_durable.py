@@ -1,7 +1,8 @@
 """The durable bucket workload of the `node` layer, and its linearizability check.
 
 Written values are unique, so each read identifies the write that it observed. A key may disappear
-at any time after its TTL has passed, because log time stands still while there is no leader.
+at any time after its TTL has passed, because a wall clock may be set back while its node is down.
+`tests/kv/test_durable_ttl.py` checks that keys expire on time.
 """
 
 from __future__ import annotations
