@@ -56,7 +56,7 @@ class DurableExpiry:
         self._requested_in: EpochTerm | None = None
         """The last term in which a write was turned away because the clock wasn't running."""
         self._changed = trio.Event()
-        kernel.telemetry.subscribe(LeaderChanged, lambda event: self._wake())
+        kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._run)
             kernel.shutdown.on_leave(self._record_last_step)
@@ -70,6 +70,11 @@ class DurableExpiry:
     def request_clock(self) -> None:
         """Resume the clock although no key has a TTL yet, because a write is waiting for it."""
         self._requested_in = self._current_term()
+
+    def _on_leader_changed(self, event: LeaderChanged) -> None:
+        # After a restart, a follower may find the clock running without applying any command.
+        if self._kernel.log.leads() or self._machine.clock.offsets:
+            self._wake()
 
     def _wake(self) -> None:
         self._changed.set()
