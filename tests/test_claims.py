@@ -24,7 +24,7 @@ from microos._cluster.consensus.streamer import BATCH_INTERVAL
 from microos._cluster.shutdown.handover import REPORT_INTERVAL
 from microos.event._replication import UNREACHABLE_AFTER
 from microos.event._subscriber import COMMIT_INTERVAL
-from microos.kv._durable import TICK_INTERVAL_MAX
+from microos.kv._durable_expiry import TICK_INTERVAL_MAX
 from microos.monitor._snapshot import DATA_LOSS_WINDOW
 from microos.ring.relay import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
@@ -116,7 +116,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"the data loss for {DATA_LOSS_WINDOW / 3600:g} hours",
         f"`kv.tombstone_window` ({WORDS[lan.kv.tombstone_window / 3600]} hour)",
         f"more than {1 / TOMBSTONE_SHARE:.0%} of `kv.memory`",
-        f"extend a TTL by up to {WORDS[TICK_INTERVAL_MAX]} seconds",
+        f"the margin is {WORDS[TICK_INTERVAL_MAX]} seconds",
         f"the last {limits.HISTORY_VERSIONS} versions",
         f"exceed {limits.HISTORY_BYTES_MAX // mib} MiB in total",
         f"the last {limits.AUDIT_RECORDS_MAX:,} changes",
