@@ -326,6 +326,13 @@ MESSAGES_WAITING = 1024
 MESSAGES_WAITING_BYTES = 16 * MIB
 """The buffer limits of a `MessageReader`. New messages are rejected while the buffer is full."""
 
+SUBSCRIPTION_SEGMENTS_MAX = 250_000
+"""The maximum number of segments in the patterns of all of a node's subscriptions.
+
+`user.42.inbox` has three. Every publisher stores them, so the untrusted clients of one machine
+share this limit.
+"""
+
 TOPIC_CACHE_SIZE = 4096
 """The number of topics whose subscribers a publisher caches."""
 

@@ -574,7 +574,8 @@ class Node(Handle):
 
         Delivery is at most once: a subscriber that stops or is overloaded misses the message.
         Within a consumer group, only one subscriber receives each message. If the call is
-        cancelled, some subscribers may still receive the message.
+        cancelled, some subscribers may still receive the message. A node's first message waits
+        until the node has learned the existing subscriptions, for at most two seconds.
 
         Args:
             topic: A dot-separated name, such as `order.placed`.
@@ -608,6 +609,11 @@ class Node(Handle):
         The subscription starts when you enter the `async with` block or, if you don't use one, when
         you first read from the iterator. In a service, declare a handler with `Service.on` instead.
 
+        Entering the block waits until every live publisher knows of the subscription, so a message
+        that any node publishes afterward is sent to it. If a publisher doesn't respond within two
+        seconds, the block is entered anyway, and later subscriptions don't wait for that publisher
+        until it responds again. Cancelling the wait ends the subscription.
+
         Args:
             patterns: Topic patterns, in which `*` matches one segment and `**` matches any number
                 of segments.
@@ -615,6 +621,12 @@ class Node(Handle):
                 dropped. By default, any value is accepted.
             group: If set, each message is delivered to only one of the subscribers with this group
                 name. By default, this subscriber receives every message.
+
+        Raises:
+            ValueError: If a pattern is invalid.
+            UnauthorizedError: On entering, if the caller may not read one of the topics.
+            LimitError: On entering, if the patterns of this node's subscriptions would have more
+                than 250,000 segments in total.
 
         Example:
             >>> async with node.subscribe("order.*", type=str) as messages:
@@ -681,8 +693,9 @@ class Node(Handle):
         don't wait for a transfer.
 
         By the time this method returns, the node's durable subscribers have joined their consumer
-        groups. A node with a service account (`auth.client_id`) has also requested its first access
-        token. Cancelling the wait has no side effects.
+        groups, and the live publishers know its other subscribers, as for `subscribe`. A node with
+        a service account (`auth.client_id`) has also requested its first access token.
+        Cancelling the wait has no side effects.
 
         Args:
             timeout: Seconds to wait. There is no limit by default.
@@ -703,6 +716,8 @@ class Node(Handle):
                 await self.event._consumer_groups.wait_joined()
             await self._kernel.readiness.has_data.wait()
             await self._auth.own_token.has_tried.wait()
+            if self._subscribers:
+                await self._messages.wait_handlers_known()
         if has_consumers and (waiting := self.event._consumer_groups.waiting()):
             raise NoQuorumError(
                 f"the node is not ready after {timeout:g} s: {waiting[0]} has not joined its "

@@ -1,6 +1,6 @@
 """Transient pub/sub, which sends messages directly to the nodes that subscribe to their topic.
 
-    publish ─▶ subscriptions in the member records ─▶ per-node outbox ─▶ call ─▶ handlers
+    publish ─▶ matching subscriptions (`_interest.py`) ─▶ per-node outbox ─▶ call ─▶ handlers
                one per group, chosen at random
 
 Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
@@ -16,23 +16,23 @@ token. Messages between two untrusted clients therefore pass through a member:
 
 Delivery is at most once: a message is lost if the subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
-subscription receive no traffic.
+subscription receive no messages.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.arguments import require_str
-from microos._base.codec import Decoder, encode, type_name
+from microos._base.codec import ENCODE_ERRORS, Decoder, encode, type_name
 from microos._base.handle import in_caller, in_node, in_node_now
 from microos._base.iterator import ClosableIterator, Release
 from microos._base.types import NodeId, is_untrusted
@@ -53,6 +53,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
+from microos.event._interest import SubscriptionDirectory, SubscriptionTarget
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -71,8 +72,8 @@ ENDPOINT = "microos.messages"
 RELAY_ENDPOINT = "microos.messages.relay"
 """The endpoint at which a trusted node accepts an untrusted client's messages for any node."""
 
-SERVICE = "microos.subscriptions"
-"""The pseudo-service under which the subscriptions of `MessageBus.subscribe` are announced."""
+READER_PREFIX = "microos.subscriptions."
+"""Precedes a number to form the name of a subscription from `MessageBus.subscribe`."""
 
 TIMEOUT = 5.0
 """Seconds to wait for a message to be acknowledged."""
@@ -150,19 +151,10 @@ class MessageSubscriber(NamedTuple):
     """The topics on which the handler accepts transient messages."""
 
 
-class _SubscriptionTarget(NamedTuple):
-    """A subscription on a particular node."""
-
-    node_id: NodeId
-    name: str
-    is_usable: bool
-    """Whether the instance is alive and not critical. Unusable targets are a last resort."""
-
-
-_Waiting = tuple[MessageEnvelope, Sequence[_SubscriptionTarget]]
+_Waiting = tuple[MessageEnvelope, Sequence[SubscriptionTarget]]
 """A queued message, paired with the other subscribers in the group to fail over to."""
 
-NO_TARGETS: Sequence[_SubscriptionTarget] = ()
+NO_TARGETS: Sequence[SubscriptionTarget] = ()
 
 
 class _MessageOutbox(msgspec.Struct, eq=False):
@@ -186,6 +178,7 @@ _decode: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
 _decode_relayed: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
 _decode_rejected: Decoder[list[int]] = Decoder(list[int])
 """Decodes the indexes of a batch's rejected messages. `~index` marks an unreadable message."""
+_decode_subscription: Decoder[Subscription] = Decoder(Subscription)
 _array_1, _array_2 = b"\x91", b"\x92"
 """The MessagePack headers of arrays with one and two elements."""
 
@@ -213,8 +206,11 @@ class MessageBus:
         """The number of messages that each subscriber is handling."""
         self._overloaded: dict[str, None] = {}
         """The subscribers that are shedding load, so that each episode is logged only once."""
-        self._targets: dict[str, tuple[tuple[_SubscriptionTarget, ...], ...]] = {}
-        """The cached targets of each topic, with one tuple per group or ungrouped subscriber."""
+        self._directory = SubscriptionDirectory(kernel)
+        self._declared: dict[str, Subscription] = {}
+        """The subscriptions of the services that this node announces."""
+        self._early_events: list[Callable[[], None]] = []
+        """Forwards the events that were published before this node knew the subscriptions."""
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
@@ -227,16 +223,14 @@ class MessageBus:
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
             kernel.gateway.serve(RELAY_ENDPOINT, self._relay)
-        # Register this callback after service discovery's, so that the service catalog is updated
-        # first.
-        kernel.members.on_change(self._targets.clear)
+        kernel.members.on_change(self._update_declared)
         self.access.on_change.append(self._check_readers)
 
     # Publishing.
 
     async def publish(self, topic: str, data: bytes) -> int:
         """Send a message, and return the number of subscribers and groups that it was sent to."""
-        receivers = self._targets.get(topic)
+        receivers = self._directory.cache.get(topic)
         if receivers is None or topic.startswith(PLATFORM_PREFIX):
             check_publishable(topic)
         if self.access.guards_data:
@@ -249,7 +243,9 @@ class MessageBus:
                 "publish its key instead"
             )
         if receivers is None:
-            receivers = self._find_targets(topic)
+            if not self._directory.is_informed():
+                await self._directory.wait_informed()
+            receivers = self._directory.receivers(topic)
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
             with recorder.span("publish", topic, durations=self._durations) as span:
@@ -266,7 +262,7 @@ class MessageBus:
         self,
         topic: str,
         value: msgspec.Raw,
-        receivers: Sequence[Sequence[_SubscriptionTarget]],
+        receivers: Sequence[Sequence[SubscriptionTarget]],
         span: bytes,
     ) -> Awaitable[None]:
         """Send a message, and return an awaitable that applies backpressure."""
@@ -287,7 +283,23 @@ class MessageBus:
             is_relayed: Whether the event was authorized earlier, for its original publisher.
         """
         client_id = self._kernel.node_id if is_relayed else ""
-        for targets in self._find_targets(topic):
+        if self._directory.is_informed():
+            self._forward(topic, value, span, client_id)
+        elif len(self._early_events) < IN_FLIGHT_MAX:
+            if not self._early_events:
+                self._kernel.tasks.spawn(self._forward_early_events)
+            self._early_events.append(partial(self._forward, topic, value, span, client_id))
+        else:
+            self._kernel.runtime.counters["messages.lost"] += 1
+
+    async def _forward_early_events(self) -> None:
+        await self._directory.wait_informed()
+        for forward in self._early_events:
+            forward()
+        self._early_events.clear()
+
+    def _forward(self, topic: str, value: bytes, span: bytes, client_id: str) -> None:
+        for targets in self._directory.receivers(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
             if available:
                 self._send(topic, msgspec.Raw(value), available, span, client_id)
@@ -296,43 +308,18 @@ class MessageBus:
 
     def may_have_subscribers(self, topic: str) -> bool:
         """Return False if `forward_event` is known to be pointless. Thread-safe."""
-        return self._targets.get(topic) != ()
+        return self._directory.cache.get(topic) != ()
 
     def _has_room(self, node_id: NodeId) -> bool:
         """Return whether a node is below its limit of unacknowledged messages."""
         outbox = self._outboxes.get(node_id)
         return outbox is None or outbox.count < IN_FLIGHT_MAX
 
-    def _find_targets(self, topic: str) -> tuple[tuple[_SubscriptionTarget, ...], ...]:
-        """Return the subscriptions that match a topic, partitioned by subscriber group."""
-        found = self._targets.get(topic)
-        if found is None:
-            alone: list[tuple[_SubscriptionTarget, ...]] = []
-            groups: dict[str, list[_SubscriptionTarget]] = {}
-            for instance in self._discovery.all_instances():
-                if not instance.reachable:
-                    continue  # Sending to an unreachable node would only slow down publishers.
-                for subscription in instance.subscriptions:
-                    if any(topic_matches(pattern, topic) for pattern in subscription.patterns):
-                        is_usable = instance.state == "alive" and instance.health != "critical"
-                        target = _SubscriptionTarget(
-                            NodeId(instance.node), subscription.name, is_usable
-                        )
-                        if subscription.group:
-                            groups.setdefault(subscription.group, []).append(target)
-                        else:
-                            alone.append((target,))
-            found = (*alone, *map(tuple, groups.values()))
-            if len(self._targets) >= limits.TOPIC_CACHE_SIZE:
-                self._targets.clear()
-            self._targets[topic] = found
-        return found
-
     def _send(
         self,
         topic: str,
         value: msgspec.Raw,
-        targets: Sequence[_SubscriptionTarget],
+        targets: Sequence[SubscriptionTarget],
         span: bytes,
         client_id: str = "",
     ) -> _MessageOutbox:
@@ -559,11 +546,13 @@ class MessageBus:
         diagnostic = MessageFailed(envelope.subscription, envelope.topic, reason)
         self._kernel.runtime.observe("messages", diagnostic)
 
+    # Subscribing.
+
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
         """Return a reader for the messages that match `patterns`."""
         check_patterns(patterns)
         require_str("group", group)
-        subscription = Subscription(f"{SERVICE}.{next(self._numbers)}", patterns, group)
+        subscription = Subscription(f"{READER_PREFIX}{next(self._numbers)}", patterns, group)
         return MessageReader(self, subscription, type)
 
     def begin(self, reader: _MessageInbox) -> None:
@@ -572,38 +561,56 @@ class MessageBus:
         Raises:
             UnauthorizedError: If the caller isn't allowed to read one of the topics.
             LimitError: If this node has too many subscriptions.
+            TypeError: If other nodes couldn't decode the subscription.
         """
-        require_read(self.access, reader.subscription.patterns)
-        if len(self._readers) >= limits.ENDPOINTS_PER_SERVICE:
-            raise LimitError(
-                f"this node has reached the limit of {len(self._readers)} subscriptions; "
-                "subscribe to a wildcard pattern such as `user.*` and filter messages in the "
-                "application",
-                reason="count",
-            )
-        # Announce the subscription before registering the reader, so that a failure doesn't leave a
-        # stale entry that would break later announcements.
-        readers = {**self._readers, reader.subscription.name: reader}
-        self._announce(readers)
-        self._readers = readers
+        subscription = reader.subscription
+        require_read(self.access, subscription.patterns)
+        try:
+            _decode_subscription(encode(subscription))
+        except (*ENCODE_ERRORS, RemoteProtocolError) as error:
+            raise TypeError(
+                f"cannot subscribe to {subscription.patterns[0]!r}: the patterns and the group "
+                f"must be valid Unicode, and the group at most {limits.SERVICE_NAME_LENGTH} "
+                "characters long"
+            ) from error
+        self._directory.require_room(subscription)
+        self._directory.add(subscription)
+        self._readers[subscription.name] = reader
+
+    async def wait_known(self, reader: _MessageInbox) -> None:
+        """Wait, for a bounded time, until the live publishers know an inbox's subscription."""
+        await self._directory.wait_known([reader.subscription.name])
+
+    async def wait_handlers_known(self) -> None:
+        """Like `wait_known`, for the handlers of the services that this node announces."""
+        self._update_declared()  # A large cluster delays its change notifications.
+        await self._directory.wait_known(self._declared)
 
     def end(self, reader: _MessageInbox) -> None:
         """Withdraw an inbox's subscription."""
-        del self._readers[reader.subscription.name]
+        name = reader.subscription.name
+        del self._readers[name]
+        self._overloaded.pop(name, None)
+        self._directory.remove(name)
         reader.has_ended = True
         reader.changed.unpark_all()
-        self._announce(self._readers)
 
     def _check_readers(self) -> None:
         for reader in self._readers.values():
             reader.changed.unpark_all()
 
-    def _announce(self, readers: Mapping[str, _MessageInbox]) -> None:
-        if readers:
-            subscriptions = tuple(reader.subscription for reader in readers.values())
-            self._discovery.announce(SERVICE, subscriptions=subscriptions)
-        else:
-            self._discovery.withdraw(SERVICE)
+    def _update_declared(self) -> None:
+        """Subscribe a service's handlers for as long as this node announces the service."""
+        records = self._discovery._own.values()
+        declared = {each.name: each for record in records for each in record.subscriptions}
+        for name, subscription in list(self._declared.items()):
+            if declared.get(name) != subscription:
+                self._directory.remove(name)
+                del self._declared[name]
+        for name, subscription in declared.items():
+            if name not in self._declared:
+                self._directory.add(subscription)
+                self._declared[name] = subscription
 
 
 class _MessageInbox:
@@ -643,8 +650,9 @@ class MessageReader(ClosableIterator[Message[T]]):
     """An async iterator over transient messages, as returned by `Node.subscribe`.
 
     Use it as an async context manager, so that the subscription starts when you enter the block and
-    ends when you exit the block. Messages that arrived before the reader was closed can still be
-    read afterward.
+    ends when you exit the block. Entering waits up to two seconds until the live publishers know of
+    the subscription. Messages that arrived before the reader was closed can still be read
+    afterward.
 
     The reader buffers up to 1,024 messages or 16 MiB, and rejects new messages while the buffer is
     full. Cancelling a task that is waiting for a message leaves the subscription open.
@@ -669,6 +677,15 @@ class MessageReader(ClosableIterator[Message[T]]):
     async def _acquire(self) -> Release:
         self._messages.begin(self._inbox)
         return partial(self._messages.end, self._inbox)
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        try:
+            await self._messages.wait_known(self._inbox)
+        except BaseException:
+            self._close()  # The block was never entered, so nothing else would close the reader.
+            raise
+        return self
 
     @in_caller
     async def __anext__(self) -> Message[T]:

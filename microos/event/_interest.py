@@ -1,0 +1,678 @@
+"""Tells publishers who subscribes to what, which NATS calls *interest propagation*.
+
+Each process that publishes or subscribes sends its subscriptions directly to its *peers*, and keeps
+a copy of theirs. Neither gossip nor the Raft log is involved, so no quorum is needed.
+
+    subscriber ── added and removed subscriptions ─▶ publisher
+               ◀──────────── acknowledgment ────────
+         │                                              │
+         └── who publishes? ─▶ log holders ◀─ who subscribes?
+
+The members that hold the log act as *introducers*. A process greets all of them before it first
+publishes, and again when it first subscribes. Of any publisher and any subscriber, an introducer
+hears from one first and names it to the other, which then makes contact and waits:
+
+- A new subscription waits until every peer has acknowledged it.
+- A process's first message waits until it has the subscriptions of every peer.
+
+A message therefore reaches every subscription that was entered before it was published, even if
+gossip hasn't yet told the two processes of each other. Processes that never use messages take no
+part, and two that only publish never meet unless one is an introducer.
+
+Both waits are bounded, and a peer that has used up the bound isn't waited for again until it
+responds. Only one update per peer is in flight. Later changes are merged behind it, so a frozen
+peer's backlog is at most the current subscriptions plus those that it was told about earlier.
+
+Redis confirms `SUBSCRIBE` once its one server knows. NATS servers send each other the same kind of
+deltas (`RS+` and `RS-`) but don't acknowledge them, so a client can't tell when its subscription
+has reached the whole cluster (nats-server#1142).
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from enum import IntEnum
+from functools import partial
+from math import inf
+from typing import Annotated, NamedTuple
+
+import msgspec
+import trio
+
+from microos._base import limits
+from microos._base.backoff import Backoff
+from microos._base.clock import next_second
+from microos._base.codec import Decoder, encode
+from microos._base.types import BootId, NodeId, is_untrusted, registered_id
+from microos._cluster.calls.incoming import IncomingCall
+from microos._cluster.calls.peer import DeferredResponder
+from microos._cluster.kernel import Kernel
+from microos._cluster.membership.health import health_of
+from microos._security.access import on_behalf_of
+from microos.discovery._record import Subscription
+from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.event._pattern_index import PatternIndex
+from microos.gossip.members import MEMBERS_MAX, GossipMember, MemberState
+
+ENDPOINT = "microos.subscriptions"
+
+WAIT_MAX = 2.0
+"""Seconds for which a new subscription, or a process's first message, waits for other nodes."""
+
+TIMEOUT = 5.0
+"""Seconds after which an unacknowledged update is sent again."""
+
+RETRY_BACKOFF = Backoff(0.02, 1.0)
+
+JOIN_POLL_INTERVAL = 0.02
+"""Seconds between the checks of whether a node that has just started has found its cluster."""
+
+REFRESH_INTERVAL = 30.0
+"""Seconds between updates while nothing changes.
+
+They reveal that a peer has forgotten this process, as it does during a very long partition.
+"""
+
+UNLISTED_MAX = 2 * REFRESH_INTERVAL
+"""Seconds of silence after which a peer that the member table has never listed is forgotten."""
+
+INTRODUCERS_MAX = 16
+
+UPDATE_SIZE = 1024
+"""The maximum number of removals in an update, and of added segments before the last addition."""
+
+
+class PeerId(NamedTuple):
+    """Identifies a process. A node that restarts is a new peer, with no subscriptions."""
+
+    node_id: Annotated[NodeId, msgspec.Meta(min_length=1, max_length=64)]
+    boot: BootId
+
+
+_Name = Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
+
+
+class InterestUpdate(msgspec.Struct, frozen=True, array_like=True):
+    """The changes to the sender's subscriptions since its previous update to the receiver."""
+
+    sender: PeerId
+    receiver: PeerId
+    number: int
+    """Counts the sender's updates to this receiver. Update 0 replaces all earlier ones."""
+    removed: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
+    added: Annotated[tuple[Subscription, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
+    is_complete: bool = True
+    """Whether the sender had no further changes to send."""
+    is_subscriber: bool = False
+    """Whether the sender has ever had a subscription."""
+    wants_introductions: bool = False
+
+
+class InterestStatus(IntEnum):
+    """What the receiver did with an update."""
+
+    APPLIED = 0
+    FULL = 1
+    """It ignored some additions, because the sender's machine has too many subscriptions."""
+    START_OVER = 2
+    """It lacks the earlier updates."""
+    GONE = 3
+    """It is another process than the one that the update is for."""
+
+
+class InterestAck(msgspec.Struct, frozen=True, array_like=True):
+    """The response to an `InterestUpdate`."""
+
+    status: InterestStatus
+    introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+
+
+_decode_update: Decoder[InterestUpdate] = Decoder(InterestUpdate)
+_decode_ack: Decoder[InterestAck] = Decoder(InterestAck)
+
+
+class SubscriptionsRejected(msgspec.Struct, frozen=True):
+    """A publisher ignores some of this node's subscriptions, and won't send them messages."""
+
+    _logged_as = ("warning", "subscriptions_rejected")
+
+    publisher: str
+    reason: str
+
+
+class SubscriptionTarget(NamedTuple):
+    """A subscription on a particular node."""
+
+    node_id: NodeId
+    name: str
+    is_usable: bool
+    """Whether the instance is alive and not critical. Unusable targets are a last resort."""
+
+
+Receivers = tuple[tuple[SubscriptionTarget, ...], ...]
+"""The subscriptions that match a topic, with one tuple per group or ungrouped subscriber."""
+
+
+class _SubscriptionBacklog:
+    """The changes to this process's subscriptions that one peer hasn't acknowledged."""
+
+    def __init__(self, subscriptions: dict[str, Subscription]) -> None:
+        self.number = 0
+        self.added = dict(subscriptions)
+        self.removed: dict[str, None] = {}
+        self.in_flight: Collection[str] = ()
+        """The names of the additions in the current update."""
+
+    def remove(self, name: str) -> None:
+        # A subscription that ends before it is sent leaves no trace, which bounds the backlog.
+        if self.added.pop(name, None) is None:
+            self.removed[name] = None
+
+    def holds(self, name: str) -> bool:
+        return name in self.added or name in self.in_flight
+
+    def take(self) -> tuple[tuple[str, ...], tuple[Subscription, ...]]:
+        """Return the removals and the additions for the next update."""
+        removed: list[str] = []
+        while self.removed and len(removed) < UPDATE_SIZE:
+            removed.append(self.removed.popitem()[0])
+        added: dict[str, Subscription] = {}
+        size = 0
+        # A name can be removed and added again, so no addition may overtake a removal.
+        for name, subscription in () if self.removed else self.added.items():
+            if size >= UPDATE_SIZE:
+                break
+            added[name] = subscription
+            size += _size_of(subscription)
+        for name in added:
+            del self.added[name]
+        self.in_flight = added
+        return tuple(removed), tuple(added.values())
+
+
+class _InterestPeer:
+    """Another process that publishes or subscribes."""
+
+    def __init__(self, id: PeerId, backlog: _SubscriptionBacklog, now: float) -> None:
+        self.id = id
+        self.met_at = now
+        self.heard_at = now
+        self.is_listed = False
+        """Whether the member table has listed this process. Until then, it counts as live."""
+        self.is_live = True
+        self.is_forgotten = False
+        self.changed = trio.lowlevel.ParkingLot()
+        """Wakes the subscribers and publishers that wait for this peer."""
+
+        # What we tell it.
+        self.backlog = backlog
+        self.has_work = trio.Event()
+        self.refresh_at = -inf
+        self.silent_since = inf
+        """When the update that it hasn't acknowledged was first sent."""
+        self.is_full = False
+
+        # What it tells us.
+        self.subscriptions: dict[str, Subscription] = {}
+        self.next_number = 0
+        self.is_subscriber = False
+        self.is_complete = False
+        """Whether `subscriptions` has caught up with it at least once."""
+        self.is_introducer = False
+        self.has_introduced = False
+
+
+class SubscriptionDirectory:
+    """The subscriptions of this process and of its peers."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._id = PeerId(kernel.node_id, kernel.local.boot)
+        self._own: dict[str, Subscription] = {}
+        self._peers: dict[PeerId, _InterestPeer] = {}
+        self._members: dict[NodeId, GossipMember] = {}
+        self._index = PatternIndex[tuple[_InterestPeer | None, str]]()
+        """Every subscription, as its peer (or None for this process) and its name."""
+        self._own_size = 0
+        self._sizes: Counter[NodeId] = Counter()
+        """The size of the peers' subscriptions. The untrusted clients of a machine count as one."""
+        self.cache: dict[str, Receivers] = {}
+        """Recent results of `receivers`. Any thread may read it, but only this class changes it."""
+        self._is_started = not kernel.settings.client
+        """A client takes part only once it needs to, because many only enqueue tasks."""
+        self._is_subscriber = False
+        self._is_informed = False
+        self._has_joined = False
+        self._join_deadline: float | None = None
+        kernel.members.on_change(self._on_members_changed)
+        kernel.calls.serve_inline(ENDPOINT, self._receive)
+        if not kernel.local.is_untrusted:
+            kernel.calls.untrusted_handlers[ENDPOINT] = self._receive_from_client
+            kernel.calls.handlers.undrained[ENDPOINT] = None
+
+    def _start(self) -> None:
+        if not self._is_started:
+            self._is_started = True
+            self._on_members_changed()
+
+    # Subscribing.
+
+    def require_room(self, subscription: Subscription) -> None:
+        """Raise `LimitError` if this process has too many subscriptions to add another."""
+        if self._own_size + _size_of(subscription) > limits.SUBSCRIPTION_SEGMENTS_MAX:
+            raise LimitError(
+                f"cannot subscribe to {subscription.patterns[0]!r}: the patterns of this node's "
+                f"{len(self._own)} subscriptions have reached the limit of "
+                f"{limits.SUBSCRIPTION_SEGMENTS_MAX} segments; spread them over more processes, or "
+                "subscribe to a wildcard pattern such as `user.*` and filter in the application",
+                reason="count",
+            )
+
+    def add(self, subscription: Subscription) -> None:
+        """Add a subscription of this process, and start telling the peers."""
+        self._start()
+        self._own_size += _size_of(subscription)
+        self._own[subscription.name] = subscription
+        self._insert(None, subscription)
+        for peer in self._peers.values():
+            peer.backlog.added[subscription.name] = subscription
+            peer.has_work.set()
+            if not self._is_subscriber:
+                # The update that carries the first subscription thus asks for introductions, and
+                # whoever waits for its acknowledgment also learns whom else to wait for.
+                peer.refresh_at = -inf
+        self._is_subscriber = True
+
+    def remove(self, name: str) -> None:
+        """Remove a subscription of this process."""
+        subscription = self._own.pop(name)
+        self._own_size -= _size_of(subscription)
+        self._delete(None, subscription)
+        for peer in self._peers.values():
+            peer.backlog.remove(name)
+            peer.has_work.set()
+
+    async def wait_known(self, names: Collection[str]) -> None:
+        """Wait up to `WAIT_MAX` until the live peers know these subscriptions of this process."""
+
+        def lacks_one(peer: _InterestPeer) -> bool:
+            return any(map(peer.backlog.holds, names))
+
+        def wait_until(peer: _InterestPeer) -> float:
+            return peer.silent_since + WAIT_MAX if lacks_one(peer) else -inf
+
+        await self._wait_for_peers(wait_until)
+        if any(peer.is_live and lacks_one(peer) for peer in self._peers.values()):
+            self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
+
+    # Publishing.
+
+    def is_informed(self) -> bool:
+        """Return whether this process may publish without calling `wait_informed` first.
+
+        The answer stays true, because from then on it is the subscribers that wait.
+        """
+        if not self._is_informed:
+            self._start()
+            self._is_informed = self._is_joined() and not self._awaited(_informs_us_by)
+        return self._is_informed
+
+    async def wait_informed(self) -> None:
+        """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
+        await self._wait_for_peers(_informs_us_by)
+
+    def receivers(self, topic: str) -> Receivers:
+        """Return the subscriptions of live processes that match a topic."""
+        found = self.cache.get(topic)
+        if found is not None:
+            return found
+        alone: list[tuple[SubscriptionTarget, ...]] = []
+        groups: dict[str, list[SubscriptionTarget]] = {}
+        for peer, name in self._index.match(topic):
+            if peer is None:
+                subscription = self._own[name]
+                target = self._target(self._id, name)
+            elif peer.is_live:
+                subscription = peer.subscriptions[name]
+                target = self._target(peer.id, name)
+            else:
+                continue  # Sending to a dead node would only slow down publishers.
+            if subscription.group:
+                groups.setdefault(subscription.group, []).append(target)
+            else:
+                alone.append((target,))
+        found = (*alone, *map(tuple, groups.values()))
+        # Publishers skip `is_informed` for a cached topic.
+        if self._is_informed:
+            if len(self.cache) >= limits.TOPIC_CACHE_SIZE:
+                self.cache.clear()
+            self.cache[topic] = found
+        return found
+
+    def _target(self, id: PeerId, name: str) -> SubscriptionTarget:
+        member = self._member(id)
+        if member is None:
+            return SubscriptionTarget(id.node_id, name, is_usable=True)
+        health = health_of(member).for_service(name.rpartition(".")[0])
+        is_usable = member.state is MemberState.ALIVE and health != "critical"
+        return SubscriptionTarget(id.node_id, name, is_usable)
+
+    def _insert(self, peer: _InterestPeer | None, subscription: Subscription) -> None:
+        for pattern in subscription.patterns:
+            self._index.add(pattern, (peer, subscription.name))
+            self._invalidate(pattern)
+
+    def _delete(self, peer: _InterestPeer | None, subscription: Subscription) -> None:
+        for pattern in dict.fromkeys(subscription.patterns):
+            self._index.remove(pattern, (peer, subscription.name))
+            self._invalidate(pattern)
+
+    def _invalidate(self, pattern: str) -> None:
+        if "*" in pattern:
+            self.cache.clear()
+        else:
+            self.cache.pop(pattern, None)
+
+    # Waiting.
+
+    async def _wait_for_peers(self, wait_until: Callable[[_InterestPeer], float]) -> None:
+        """Wait until no live peer's `wait_until` lies in the future, or for `WAIT_MAX`."""
+        deadline = self._clock.now() + WAIT_MAX
+        if self._join_deadline is None:
+            self._join_deadline = deadline  # A node that can't find its cluster waits only once.
+        with self._clock.timeout_at(deadline):
+            while not self._is_joined() and self._clock.now() < self._join_deadline:
+                await self._clock.sleep_until(self._clock.now() + JOIN_POLL_INTERVAL)
+            # Look again after each round, because an introducer may have named further peers.
+            while awaited := self._awaited(wait_until):
+                for peer in awaited:
+                    while peer.is_live and self._clock.now() < wait_until(peer):
+                        with self._clock.timeout_at(wait_until(peer)):
+                            await peer.changed.park()
+
+    def _awaited(self, wait_until: Callable[[_InterestPeer], float]) -> list[_InterestPeer]:
+        now = self._clock.now()
+        return [peer for peer in self._peers.values() if peer.is_live and now < wait_until(peer)]
+
+    def _is_joined(self) -> bool:
+        """Return whether this node knows an introducer, or is the only one."""
+        log = self._kernel.log
+        return self._has_joined or (log.is_local and log.caught_up.is_set())
+
+    # Membership.
+
+    def _on_members_changed(self) -> None:
+        if not self._is_started:
+            return
+        self.cache.clear()
+        self._members = {member.node_id: member for member in self._kernel.members.all()}
+        for peer in list(self._peers.values()):
+            self._review(peer)
+        for node_id in sorted(self._kernel.members.with_log())[:INTRODUCERS_MAX]:
+            self._has_joined = True
+            introducer = self._meet(PeerId(node_id, self._members[node_id].boot))
+            if introducer is not None and not introducer.is_introducer:
+                introducer.is_introducer = True
+                introducer.refresh_at = -inf
+                introducer.has_work.set()
+
+    def _member(self, id: PeerId) -> GossipMember | None:
+        member = self._members.get(id.node_id)
+        return member if member is not None and member.boot == id.boot else None
+
+    def _meet(self, id: PeerId) -> _InterestPeer | None:
+        """Return the peer for a process, or None if it has left or there is no room for it."""
+        if id in self._peers:
+            return self._peers[id]
+        if id.node_id == self._id.node_id or not self._has_room_for(id.node_id):
+            return None
+        peer = _InterestPeer(id, _SubscriptionBacklog(self._own), self._clock.now())
+        self._peers[id] = peer
+        self._review(peer)
+        if peer.is_forgotten:
+            return None
+        self._kernel.tasks.on_start(partial(self._keep_informed, peer))
+        return peer
+
+    def _has_room_for(self, node_id: NodeId) -> bool:
+        if not is_untrusted(node_id):
+            return len(self._peers) < MEMBERS_MAX
+        # A client can invent any number of node IDs. Leave room for its machine's dead processes.
+        machine = registered_id(node_id)
+        siblings = sum(registered_id(id.node_id) == machine for id in self._peers)
+        return siblings < 2 * limits.CLIENT_PROCESSES_MAX
+
+    def _review(self, peer: _InterestPeer) -> None:
+        """Bring a peer in line with the member table."""
+        member = self._member(peer.id)
+        if member is None:
+            if peer.is_listed or self._clock.now() > peer.heard_at + UNLISTED_MAX:
+                self._forget(peer)
+            return
+        if member.state is MemberState.LEFT:
+            self._forget(peer)
+            return
+        peer.is_listed = True
+        # Keep a dead peer's subscriptions, because it may only be frozen or partitioned.
+        is_live = member.state is not MemberState.DEAD
+        if is_live != peer.is_live:
+            peer.is_live = is_live
+            peer.silent_since = self._clock.now()  # It deserves to be waited for again.
+            peer.refresh_at = -inf
+            peer.has_work.set()
+            peer.changed.unpark_all()
+
+    def _forget(self, peer: _InterestPeer) -> None:
+        if peer.is_forgotten:
+            return
+        del self._peers[peer.id]
+        self._drop(peer, list(peer.subscriptions))
+        peer.is_forgotten = True
+        peer.is_live = False
+        peer.has_work.set()
+        peer.changed.unpark_all()
+
+    # Sending updates.
+
+    async def _keep_informed(self, peer: _InterestPeer) -> None:
+        """Send a peer this process's changes, one update at a time, until it is forgotten."""
+        with on_behalf_of(None):
+            while not peer.is_forgotten:
+                backlog = peer.backlog
+                if backlog.added or backlog.removed or self._clock.now() >= peer.refresh_at:
+                    await self._deliver(peer, self._next_update(peer))
+                else:
+                    await self._wait_for_work(peer, peer.refresh_at)
+
+    async def _wait_for_work(self, peer: _InterestPeer, until: float) -> None:
+        peer.has_work = trio.Event()
+        with self._clock.timeout_at(until):
+            await peer.has_work.wait()
+
+    def _next_update(self, peer: _InterestPeer) -> InterestUpdate:
+        now = self._clock.now()
+        is_refresh = now >= peer.refresh_at
+        if is_refresh:
+            peer.refresh_at = next_second(now + REFRESH_INTERVAL)
+        backlog = peer.backlog
+        removed, added = backlog.take()
+        return InterestUpdate(
+            self._id,
+            peer.id,
+            backlog.number,
+            removed,
+            added,
+            is_complete=not (backlog.added or backlog.removed),
+            is_subscriber=self._is_subscriber,
+            wants_introductions=is_refresh and peer.is_introducer,
+        )
+
+    async def _deliver(self, peer: _InterestPeer, update: InterestUpdate) -> None:
+        """Send an update until the peer acknowledges it or is forgotten."""
+        body = encode(update)
+        peer.silent_since = self._clock.now()
+        failures = 0
+        while not peer.is_forgotten:
+            if not peer.is_live:
+                failures = 0
+                await self._wait_for_work(peer, inf)
+                continue
+            try:
+                deadline = self._clock.now() + TIMEOUT
+                route = self._route_to(peer.id)
+                reply = await self._kernel.calls.attempt(route, ENDPOINT, body, deadline)
+                ack = _decode_ack(reply.body)
+            except MicroosError as error:
+                if error.reason == "unknown_endpoint":
+                    self._forget(peer)  # The node has restarted, and hasn't used messages since.
+                    return
+                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                failures += 1
+                self._review(peer)
+            else:
+                self._on_ack(peer, update, ack)
+                return
+
+    def _route_to(self, id: PeerId) -> NodeId:
+        """Return the node to call. An untrusted client reaches other clients through a member."""
+        if not self._kernel.local.is_untrusted:
+            return id.node_id
+        member = self._member(id)
+        if member is not None and not member.is_client:
+            return id.node_id
+        if self._kernel.log.followed is None:
+            raise UnavailableError("no member is reachable")
+        return self._kernel.log.followed
+
+    def _on_ack(self, peer: _InterestPeer, update: InterestUpdate, ack: InterestAck) -> None:
+        if ack.status is InterestStatus.GONE:
+            self._forget(peer)
+            return
+        peer.heard_at = self._clock.now()
+        peer.silent_since = inf
+        if ack.status is InterestStatus.START_OVER:
+            peer.backlog = _SubscriptionBacklog(self._own)
+            peer.refresh_at = -inf
+            return
+        if ack.status is InterestStatus.FULL and not peer.is_full:
+            reason = (
+                "the subscriptions of this machine's clients exceed the limit of "
+                f"{limits.SUBSCRIPTION_SEGMENTS_MAX} pattern segments; spread them over more "
+                "machines"
+            )
+            name = self._kernel.calls.name_of(peer.id.node_id)
+            self._kernel.runtime.observe("messages", SubscriptionsRejected(name, reason))
+        if update.added:
+            peer.is_full = ack.status is InterestStatus.FULL
+        if update.wants_introductions:
+            peer.has_introduced = True
+            for id in ack.introductions:
+                self._meet(id)
+        peer.backlog.number += 1
+        peer.backlog.in_flight = ()
+        peer.changed.unpark_all()
+
+    # Receiving updates.
+
+    def _receive(self, body: bytes, caller: NodeId, _: DeferredResponder) -> bytes:
+        update = _decode_update(body)
+        is_relayed = update.sender.node_id != caller
+        if is_relayed and update.added and self._member(update.sender) is None:
+            # An acknowledgment promises delivery, which takes either a link or an address.
+            raise UnavailableError("this node doesn't know the subscriber yet; retry shortly")
+        return encode(self._apply(update))
+
+    async def _receive_from_client(self, call: IncomingCall) -> bytes:
+        """Apply or relay an untrusted client's update.
+
+        Subscribing needs no permission here, because every message is authorized when it is sent.
+        """
+        update = _decode_update(call.body)
+        update = msgspec.structs.replace(update, sender=PeerId(call.caller, update.sender.boot))
+        node_id = update.receiver.node_id
+        if node_id == self._id.node_id:
+            return encode(self._apply(update))
+        deadline = min(call.deadline, self._clock.now() + TIMEOUT)
+        reply = await self._kernel.calls.attempt(node_id, ENDPOINT, encode(update), deadline)
+        return reply.body
+
+    def _apply(self, update: InterestUpdate) -> InterestAck:
+        if update.receiver != self._id:
+            return InterestAck(InterestStatus.GONE)
+        peer = self._meet(update.sender)
+        if peer is None:
+            raise UnavailableError("the sender has left, or its machine runs too many processes")
+        peer.heard_at = self._clock.now()
+        if update.number > peer.next_number:
+            return InterestAck(InterestStatus.START_OVER)
+        if update.number == 0:
+            self._start_over(peer)
+        status = InterestStatus.APPLIED
+        # An update is repeated if its acknowledgment was lost, and it may then arrive late.
+        if update.number == peer.next_number:
+            peer.next_number += 1
+            self._drop(peer, update.removed)
+            if not self._keep(peer, update.added):
+                status = InterestStatus.FULL
+            peer.is_subscriber = update.is_subscriber
+            peer.is_complete |= update.is_complete
+            peer.changed.unpark_all()
+        if not update.wants_introductions:
+            return InterestAck(status)
+        introductions = tuple(
+            other.id
+            for other in self._peers.values()
+            if other.is_live and (update.is_subscriber or other.is_subscriber)
+        )
+        return InterestAck(status, introductions)
+
+    def _start_over(self, peer: _InterestPeer) -> None:
+        """Discard whatever the sender of a first update has told us before."""
+        # Handlers keep their names across a restart, so the subscriptions of the node's previous
+        # process would deliver each message to them a second time.
+        for other in list(self._peers.values()):
+            if other.id.node_id == peer.id.node_id and other is not peer:
+                self._forget(other)
+        if peer.next_number:
+            self._drop(peer, list(peer.subscriptions))
+            peer.next_number = 0
+            peer.refresh_at = -inf  # It may have forgotten our subscriptions too.
+            peer.has_work.set()
+
+    def _keep(self, peer: _InterestPeer, subscriptions: Collection[Subscription]) -> bool:
+        """Store a peer's subscriptions, and return whether there was room for all of them."""
+        machine = registered_id(peer.id.node_id)
+        has_room = True
+        for subscription in subscriptions:
+            self._drop(peer, [subscription.name])
+            size = _size_of(subscription)
+            if self._sizes[machine] + size > limits.SUBSCRIPTION_SEGMENTS_MAX:
+                has_room = False
+                continue
+            self._sizes[machine] += size
+            peer.subscriptions[subscription.name] = subscription
+            self._insert(peer, subscription)
+        return has_room
+
+    def _drop(self, peer: _InterestPeer, names: Collection[str]) -> None:
+        machine = registered_id(peer.id.node_id)
+        for name in names:
+            subscription = peer.subscriptions.pop(name, None)
+            if subscription is not None:
+                self._sizes[machine] -= _size_of(subscription)
+                self._delete(peer, subscription)
+        if not self._sizes[machine]:
+            del self._sizes[machine]
+
+
+def _informs_us_by(peer: _InterestPeer) -> float:
+    """Return the time until which a process's first message waits for a peer."""
+    owes_introductions = peer.is_introducer and not peer.has_introduced
+    if owes_introductions or not peer.is_complete:
+        return peer.met_at + WAIT_MAX
+    return -inf
+
+
+def _size_of(subscription: Subscription) -> int:
+    """Count the segments of a subscription's patterns, each of which takes room in the index."""
+    return max(1, sum(pattern.count(".") + 1 for pattern in subscription.patterns))

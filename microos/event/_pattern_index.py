@@ -1,0 +1,85 @@
+"""An index that finds the patterns that match a topic without trying each of them.
+
+The patterns form a trie of their segments, in which `*` and `**` are ordinary edges. Matching walks
+all applicable edges at once, as a nondeterministic automaton does, so it never backtracks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import Generic, TypeVar
+
+from microos.event._topic import topic_matches
+
+K = TypeVar("K", bound=Hashable)
+
+
+class _Branch(Generic[K]):
+    """The patterns that start with the same segments."""
+
+    __slots__ = ("children", "keys", "segment")
+
+    def __init__(self, segment: str) -> None:
+        self.segment = segment
+        self.children: dict[str, _Branch[K]] = {}
+        self.keys: dict[K, str] = {}
+        """The keys whose pattern ends here, each with that pattern."""
+
+
+class PatternIndex(Generic[K]):
+    """Maps topic patterns to keys. No operation depends on the number of unrelated patterns."""
+
+    def __init__(self) -> None:
+        self._root = _Branch[K]("")
+
+    def add(self, pattern: str, key: K) -> None:
+        branch = self._root
+        for segment in pattern.split("."):
+            if segment not in branch.children:
+                branch.children[segment] = _Branch(segment)
+            branch = branch.children[segment]
+        branch.keys[key] = pattern
+
+    def remove(self, pattern: str, key: K) -> None:
+        """Remove a pair that was added, along with the branches that only it needed."""
+        path = [self._root]
+        for segment in pattern.split("."):
+            path.append(path[-1].children[segment])
+        branch = path.pop()
+        del branch.keys[key]
+        while path and not (branch.keys or branch.children):
+            parent = path.pop()
+            del parent.children[branch.segment]
+            branch = parent
+
+    def match(self, topic: str) -> list[K]:
+        """Return each key that has a pattern for `topic`, once."""
+        reached = _with_empty_matches([self._root])
+        for segment in topic.split("."):
+            following = []
+            for branch in reached:
+                if branch.segment == "**":
+                    following.append(branch)
+                for edge in (segment, "*"):
+                    if edge in branch.children:
+                        following.append(branch.children[edge])
+            reached = _with_empty_matches(following)
+        # The trie knows nothing of the topics that wildcards skip, such as dead letters.
+        found = {
+            key: None
+            for branch in reached
+            for key, pattern in branch.keys.items()
+            if topic_matches(pattern, topic)
+        }
+        return list(found)
+
+
+def _with_empty_matches(branches: Iterable[_Branch[K]]) -> dict[_Branch[K], None]:
+    """Add the branches that are reached if `**` matches no segment at all."""
+    reached: dict[_Branch[K], None] = {}
+    for start in branches:
+        branch: _Branch[K] | None = start
+        while branch is not None and branch not in reached:
+            reached[branch] = None
+            branch = branch.children.get("**")
+    return reached
