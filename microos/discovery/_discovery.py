@@ -163,21 +163,22 @@ class InstanceChanges(ClosableIterator[InstanceChange]):
     def __init__(self, watch: Watch[tuple[Instance, ...]], clock: Clock) -> None:
         self._watch = watch
         self._clock = clock
-        self._known: tuple[Instance, ...] | None = None
-        """The instances as of the last change in `_pending`, or None before the first read."""
+        self._known: tuple[Instance, ...] = ()
+        """The instances as of the last change in `_pending`."""
         self._pending: deque[InstanceChange] = deque()
 
     async def _acquire(self) -> Release:
         await self._watch._start()
+        # Don't leave this to the first read, which would report later instances as initial ones.
+        self._known = self._watch._current()
+        self._pending.extend(changes_between((), self._known, self._clock.wall(), initial=True))
         return self._watch._close
 
     async def _receive(self) -> InstanceChange:
         while not self._pending:
-            instances, before = await self._watch._next(), self._known
+            instances = await self._watch._next()
+            self._pending.extend(changes_between(self._known, instances, self._clock.wall()))
             self._known = instances
-            self._pending.extend(
-                changes_between(before or (), instances, self._clock.wall(), initial=before is None)
-            )
         return self._pending.popleft()
 
 

@@ -29,7 +29,7 @@ has reached the whole cluster (nats-server#1142).
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from enum import IntEnum
 from functools import partial
 from math import inf
@@ -76,6 +76,9 @@ UNLISTED_MAX = 2 * REFRESH_INTERVAL
 """Seconds of silence after which a peer that the member table has never listed is forgotten."""
 
 INTRODUCERS_MAX = 16
+
+_FIRST_MESSAGE = ""
+"""Stands in for a subscription's name when it is a publisher that waits."""
 
 UPDATE_SIZE = 1024
 """The maximum number of removals in an update, and of added segments before the last addition."""
@@ -200,8 +203,6 @@ class _InterestPeer:
         """Whether the member table has listed this process. Until then, it counts as live."""
         self.is_live = True
         self.is_forgotten = False
-        self.changed = trio.lowlevel.ParkingLot()
-        """Wakes the subscribers and publishers that wait for this peer."""
 
         # What we tell it.
         self.backlog = backlog
@@ -240,6 +241,8 @@ class SubscriptionDirectory:
         """Recent results of `receivers`. Any thread may read it, but only this class changes it."""
         self._is_started = not kernel.settings.client
         """A client takes part only once it needs to, because many only enqueue tasks."""
+        self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
+        """The tasks that wait for peers, by subscription, so an acknowledgment wakes no others."""
         self._is_subscriber = False
         self._is_informed = False
         self._has_joined = False
@@ -292,17 +295,14 @@ class SubscriptionDirectory:
             peer.backlog.remove(name)
             peer.has_work.set()
 
-    async def wait_known(self, names: Collection[str]) -> None:
-        """Wait up to `WAIT_MAX` until the live peers know these subscriptions of this process."""
-
-        def lacks_one(peer: _InterestPeer) -> bool:
-            return any(map(peer.backlog.holds, names))
+    async def wait_known(self, name: str) -> None:
+        """Wait up to `WAIT_MAX` until the live peers know a subscription of this process."""
 
         def wait_until(peer: _InterestPeer) -> float:
-            return peer.silent_since + WAIT_MAX if lacks_one(peer) else -inf
+            return peer.silent_since + WAIT_MAX if peer.backlog.holds(name) else -inf
 
-        await self._wait_for_peers(wait_until)
-        if any(peer.is_live and lacks_one(peer) for peer in self._peers.values()):
+        await self._wait_for_peers(name, wait_until)
+        if any(peer.is_live and peer.backlog.holds(name) for peer in self._peers.values()):
             self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
 
     # Publishing.
@@ -319,7 +319,7 @@ class SubscriptionDirectory:
 
     async def wait_informed(self) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
-        await self._wait_for_peers(_informs_us_by)
+        await self._wait_for_peers(_FIRST_MESSAGE, _informs_us_by)
 
     def receivers(self, topic: str) -> Receivers:
         """Return the subscriptions of live processes that match a topic."""
@@ -375,7 +375,9 @@ class SubscriptionDirectory:
 
     # Waiting.
 
-    async def _wait_for_peers(self, wait_until: Callable[[_InterestPeer], float]) -> None:
+    async def _wait_for_peers(
+        self, name: str, wait_until: Callable[[_InterestPeer], float]
+    ) -> None:
         """Wait until no live peer's `wait_until` lies in the future, or for `WAIT_MAX`."""
         deadline = self._clock.now() + WAIT_MAX
         if self._join_deadline is None:
@@ -387,8 +389,22 @@ class SubscriptionDirectory:
             while awaited := self._awaited(wait_until):
                 for peer in awaited:
                     while peer.is_live and self._clock.now() < wait_until(peer):
-                        with self._clock.timeout_at(wait_until(peer)):
-                            await peer.changed.park()
+                        await self._park(name, wait_until(peer))
+
+    async def _park(self, name: str, until: float) -> None:
+        waiting = self._waiting.setdefault(name, trio.lowlevel.ParkingLot())
+        try:
+            with self._clock.timeout_at(until):
+                await waiting.park()
+        finally:
+            # Of several tasks that were woken together, another may already have parked again.
+            if not waiting and self._waiting.get(name) is waiting:
+                del self._waiting[name]
+
+    def _wake(self, names: Iterable[str]) -> None:
+        for name in names:
+            if name in self._waiting:
+                self._waiting[name].unpark_all()
 
     def _awaited(self, wait_until: Callable[[_InterestPeer], float]) -> list[_InterestPeer]:
         now = self._clock.now()
@@ -460,7 +476,7 @@ class SubscriptionDirectory:
             peer.silent_since = self._clock.now()  # It deserves to be waited for again.
             peer.refresh_at = -inf
             peer.has_work.set()
-            peer.changed.unpark_all()
+            self._wake(self._waiting)
 
     def _forget(self, peer: _InterestPeer) -> None:
         if peer.is_forgotten:
@@ -470,7 +486,7 @@ class SubscriptionDirectory:
         peer.is_forgotten = True
         peer.is_live = False
         peer.has_work.set()
-        peer.changed.unpark_all()
+        self._wake(self._waiting)
 
     # Sending updates.
 
@@ -568,9 +584,10 @@ class SubscriptionDirectory:
             peer.has_introduced = True
             for id in ack.introductions:
                 self._meet(id)
-        peer.backlog.number += 1
+            self._wake([_FIRST_MESSAGE])
+        self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
-        peer.changed.unpark_all()
+        peer.backlog.number += 1
 
     # Receiving updates.
 
@@ -616,7 +633,7 @@ class SubscriptionDirectory:
                 status = InterestStatus.FULL
             peer.is_subscriber = update.is_subscriber
             peer.is_complete |= update.is_complete
-            peer.changed.unpark_all()
+            self._wake([_FIRST_MESSAGE])
         if not update.wants_introductions:
             return InterestAck(status)
         introductions = tuple(

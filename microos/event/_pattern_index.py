@@ -60,9 +60,10 @@ class PatternIndex(Generic[K]):
             for branch in reached:
                 if branch.segment == "**":
                     following.append(branch)
-                for edge in (segment, "*"):
-                    if edge in branch.children:
-                        following.append(branch.children[edge])
+                if segment in branch.children:
+                    following.append(branch.children[segment])
+                if "*" in branch.children:
+                    following.append(branch.children["*"])
             reached = _with_empty_matches(following)
         # The trie knows nothing of the topics that wildcards skip, such as dead letters.
         found = {

@@ -579,12 +579,13 @@ class MessageBus:
 
     async def wait_known(self, reader: _MessageInbox) -> None:
         """Wait, for a bounded time, until the live publishers know an inbox's subscription."""
-        await self._directory.wait_known([reader.subscription.name])
+        await self._directory.wait_known(reader.subscription.name)
 
     async def wait_handlers_known(self) -> None:
         """Like `wait_known`, for the handlers of the services that this node announces."""
         self._update_declared()  # A large cluster delays its change notifications.
-        await self._directory.wait_known(self._declared)
+        for name in list(self._declared):
+            await self._directory.wait_known(name)
 
     def end(self, reader: _MessageInbox) -> None:
         """Withdraw an inbox's subscription."""

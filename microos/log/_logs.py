@@ -114,6 +114,11 @@ class Logs(Handle):
         lines.sort(key=lambda line: line.time, reverse=True)
         return LogQueryResult(take_newest(lines, limit), missing)
 
+    async def _newest_times(self, level: str, timeout: float) -> dict[str, float]:
+        """Return an `after` for `read` that skips the existing lines of the nodes that respond."""
+        responses, _ = await self._query.ask(encode(LogQuery(level, limit=1)), timeout)
+        return {name: lines[-1].time if lines else 0.0 for name, lines in responses.items()}
+
     async def set_level(
         self, logger: str, level: str, *, seconds: float = inf, timeout: float = 5.0
     ) -> None:

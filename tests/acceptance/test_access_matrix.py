@@ -509,6 +509,7 @@ OPEN_ENDPOINTS = {
     "it shares its handler with microos.kv.relay": "microos.kv.forward",
     "every node needs it": """
         microos.barrier microos.health microos.members microos.ping microos.probe microos.vacancy
+        microos.subscriptions
     """,
 }
 """The endpoints that never deny an untrusted client in the matrix, by the reason for that."""

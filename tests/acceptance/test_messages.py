@@ -82,7 +82,7 @@ def test_dead_subscriber_blocks_no_publisher_and_costs_no_other_subscriber_a_mes
     run_cluster(scenario, 5, seed=4, services=subscribers)
 
 
-def test_new_subscription_works_once_gossip_has_spread_it() -> None:
+def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         got: list[tuple[str, Order]] = []
@@ -94,7 +94,6 @@ def test_new_subscription_works_once_gossip_has_spread_it() -> None:
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(read)
-                await cluster.sleep(cluster.bounds.G + 1.0)
                 assert [await node.publish("order.paid", Order(7)) for node in cluster.nodes] == [
                     1
                 ] * 5
@@ -122,7 +121,7 @@ def test_group_loses_no_message_when_one_of_its_subscribers_stops() -> None:
         got = []
         async with cluster[1].subscribe("order.*", type=int, group="pool") as staying:
             async with cluster[2].subscribe("order.*", group="pool"):
-                await cluster.sleep(cluster.bounds.G + 1.0)
+                pass
             # Node 0 hasn't learned yet that the second subscriber has stopped.
             for number in range(20):
                 assert await cluster[0].publish("order.paid", number) == 1

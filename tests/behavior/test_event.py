@@ -52,7 +52,7 @@ async def test_a_subscription_receives_messages_during_its_block(app: App) -> No
         return await publisher.publish("order.paid", Order(id=7)) == count
 
     async with node.subscribe("order.*", type=Order) as messages:
-        await app.eventually(lambda: reaches(1))
+        assert await reaches(1)
         message = await anext(messages)
     await app.eventually(lambda: reaches(0))
 

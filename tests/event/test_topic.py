@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from microos.event._pattern_index import PatternIndex
 from microos.event._topic import check_patterns, check_topic, topic_matches
 
 words = st.lists(st.sampled_from("ab"), min_size=1, max_size=5)
@@ -21,6 +22,22 @@ def test_patterns_agree_with_regular_expressions(pattern: list[str], topic: list
     found = topic_matches(".".join(pattern), ".".join(topic))
 
     assert found == bool(re.fullmatch(expression, "." + ".".join(topic)))
+
+
+@pytest.mark.prop
+@given(kept=st.lists(patterns, max_size=8), removed=st.lists(patterns, max_size=4), topic=words)
+def test_index_finds_exactly_the_matching_patterns(
+    kept: list[list[str]], removed: list[list[str]], topic: list[str]
+) -> None:
+    index = PatternIndex[int]()
+    texts = dict(enumerate(".".join(pattern) for pattern in kept + removed))
+    for key, text in texts.items():
+        index.add(text, key)
+    for key in range(len(kept), len(texts)):
+        index.remove(texts.pop(key), key)
+
+    for name in (".".join(topic), ".".join([*topic, "dlq"])):
+        assert sorted(index.match(name)) == [k for k in texts if topic_matches(texts[k], name)]
 
 
 def test_platform_events_and_dead_letters_are_selected_only_by_name() -> None:

@@ -1,0 +1,242 @@
+"""A subscription is in effect as soon as its block has been entered."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AsyncExitStack, aclosing
+from itertools import permutations
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from microos import Node
+from microos._admin.operations.telemetry import tail_logs
+from microos._base import limits
+from microos.errors import LimitError
+from microos.event._interest import REFRESH_INTERVAL, WAIT_MAX, SubscriptionsRejected
+from microos.log._recent import recent
+from microos.service import Service
+from tests.acceptance.test_admission import SETTINGS, form_cluster
+from tests.acceptance.test_untrusted_clients import join_client
+from tests.sim.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
+    ring = replace(cluster.settings.ring, participate=False)
+    cluster.start(number, client=True, bootstrap="join", data_dir=None, ring=ring, **settings)
+
+
+async def opened(cluster: Cluster, number: int) -> Node:
+    await cluster.machines[number].opened.wait()
+    return cluster[number]
+
+
+async def check_delivery(cluster: Cluster, subscriber: Node, publisher: Node) -> None:
+    """Subscribe, publish without a pause, and expect the message."""
+    topic = f"room.{subscriber.id}.{publisher.id}"
+    started = cluster.now
+    async with subscriber.subscribe(topic) as messages:
+        assert await publisher.publish(topic, "hello") == 1
+        assert (await anext(messages)).value == "hello"
+    assert cluster.now - started < WAIT_MAX
+
+
+@pytest.mark.parametrize("kind", ["trusted", "untrusted"])
+def test_a_message_published_right_after_entering_arrives(kind: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        if kind == "untrusted":
+            await form_cluster(cluster, 1)
+            for number in (2, 3, 4):
+                await join_client(cluster, number)
+        else:
+            await cluster.ready()
+            for number in (2, 3, 4):
+                start_client(cluster, number)
+                await (await opened(cluster, number)).wait_ready()
+
+        # Start with the clients, which have neither published nor subscribed before.
+        await check_delivery(cluster, cluster[2], cluster[3])
+        async with cluster[2].subscribe("order.*", group="pool") as orders:
+            await cluster[4].event.topic("order.placed").publish(7)
+            assert (await anext(orders)).value == 7
+        for subscriber, publisher in permutations(cluster.nodes, 2):
+            await check_delivery(cluster, subscriber, publisher)
+
+    if kind == "untrusted":
+        run_cluster(scenario, 5, first=0, settings=SETTINGS)
+    else:
+        run_cluster(scenario, 5, first=2, seeds=2)
+
+
+@pytest.mark.seeds(2)
+def test_nodes_that_have_just_joined_reach_each_other(seed: int) -> None:
+    handled: list[str] = []
+    service = Service("chat")
+
+    @service.on("greeting")
+    async def greet(text: str) -> None:
+        handled.append(text)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        start_client(cluster, 3, seeds=cluster.seeds[:1])
+        start_client(cluster, 4, seeds=cluster.seeds[1:2])
+        await check_delivery(cluster, await opened(cluster, 3), await opened(cluster, 4))
+
+        for greeting in ("first process", "second process"):
+            cluster.start(5)
+            await (await opened(cluster, 5)).wait_ready()
+            assert await cluster[4].publish("greeting", greeting) == 1
+            await check_delivery(cluster, cluster[3], cluster[5])
+            await cluster.sleep(0.1)
+            cluster.crash(5)
+        assert handled == ["first process", "second process"]
+
+    run_cluster(scenario, 6, seed=seed, first=3, services=lambda number: [service] * (number == 5))
+
+
+def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        gateway, publisher, frozen = cluster.nodes
+        sockets = {number: gateway.subscribe(f"user.{number}") for number in range(10_000)}
+        await check_delivery(cluster, gateway, frozen)
+        (before,) = (member for member in gateway.members() if member.node_id == gateway.id)
+        cluster.pause(2, 30.0)
+
+        # Only the first subscriptions wait for the frozen node.
+        started = cluster.now
+        for number in range(100):
+            await sockets[number].__aenter__()
+        async with trio.open_nursery() as nursery:
+            for number in range(100, 10_000):
+                nursery.start_soon(sockets[number].__aenter__)
+        assert cluster.now - started < WAIT_MAX + 1.0
+        for number in range(10_000, 10_100):
+            await sockets.pop(number - 10_000).aclose()
+            async with gateway.subscribe(f"user.{number}.*") as messages:
+                assert await publisher.publish(f"user.{number}.inbox", number) == 1
+                assert (await anext(messages)).value == number
+
+        # The subscriptions that came and went have left no trace, not even in gossip.
+        for peer in gateway._messages._directory._peers.values():
+            assert len(peer.backlog.added) + len(peer.backlog.removed) <= len(sockets) + 2
+        (after,) = (member for member in gateway.members() if member.node_id == gateway.id)
+        assert (after.incarnation, after.record) == (before.incarnation, before.record)
+
+        await cluster.sleep(started + 30.0 - cluster.now)
+        await cluster.ready()
+        await check_delivery(cluster, gateway, frozen)
+        for number in range(0, 10_100, 50):
+            assert await frozen.publish(f"user.{number}", number) == (number in sockets)
+            if number in sockets:
+                assert (await anext(sockets[number])).value == number
+
+    run_cluster(scenario, 3)
+
+
+def test_cancelling_the_wait_ends_the_subscription() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.pause(1, 5.0)
+        messages = cluster[0].subscribe("news")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(messages.__aenter__)
+            await cluster.sleep(0.1)
+            nursery.cancel_scope.cancel()
+
+        assert await cluster[0].publish("news", 1) == 0
+
+    run_cluster(scenario, 2)
+
+
+def test_a_publisher_that_has_forgotten_a_subscriber_learns_its_subscriptions_again() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        async with cluster[0].subscribe("news"):
+            # A node does this once a partition has outlasted the member's tombstone.
+            directory = cluster[1]._messages._directory
+            for peer in list(directory._peers.values()):
+                directory._forget(peer)
+            assert await cluster[1].publish("news", 1) == 0
+
+            await cluster.sleep(REFRESH_INTERVAL + 2.0)
+            assert await cluster[1].publish("news", 2) == 1
+
+    run_cluster(scenario, 2)
+
+
+def test_subscriptions_are_bounded_even_if_a_client_ignores_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "SUBSCRIPTION_SEGMENTS_MAX", 4)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster.nodes
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(client.subscribe("a.1", "a.2"))
+            with pytest.raises(LimitError, match="limit of 4 segments"):
+                await stack.enter_async_context(client.subscribe("b"))
+
+            client._messages._directory._own_size = 0
+            await stack.enter_async_context(client.subscribe("b"))
+            assert [await member.publish(topic, 1) for topic in ("a.1", "b")] == [1, 0]
+        await check_delivery(cluster, client, member)
+
+    cluster = run_cluster(scenario, 2, first=0, settings=SETTINGS)
+
+    assert sum(isinstance(note.what, SubscriptionsRejected) for note in cluster.notes) == 1
+
+
+def test_watches_see_a_change_that_another_node_makes_right_after_entering() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        start_client(cluster, 3)
+        client = await opened(cluster, 3)
+        await client.wait_ready()
+        other = cluster[0]
+        for number, node in enumerate((client, cluster[1])):
+            name = f"item{number}"
+            async with node.kv.bucket("jobs").watch(name) as states:
+                await other.kv.bucket("jobs").put(name, "done")
+                item = await anext(states)
+                assert item is not None
+                assert item.value == "done"
+            async with node.config.watch(name) as versions:
+                await other.config.set(name, 5)
+                while (await anext(versions)).value != 5:
+                    pass
+            async with node.event.topic(name).subscribe() as events:
+                await other.event.topic(name).publish(7)
+                assert (await anext(events)).value == 7
+            async with node.discovery.subscribe(name) as changes:
+                other.discovery.announce(name, port=80)
+                await cluster.sleep(2.0)
+                change = await anext(changes)
+                assert (change.kind, change.initial) == ("created", False)
+
+    run_cluster(scenario, 4, first=3)
+
+
+def test_a_log_tail_sees_the_next_line_of_a_node_whose_clock_is_behind() -> None:
+    async def log(text: str = "a new remark") -> None:
+        recent.add(logging.LogRecord("shop", logging.INFO, "", 0, text, (), None))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.shift_wall_clock(0, 1e9)
+        await log("an old remark")
+        clock = cluster[0]._kernel.runtime.clock
+        caller: Any = SimpleNamespace(clock=clock, timeout=5.0, confirm_start=log)
+        lines: Any = tail_logs(cluster[0], text="remark", caller=caller)
+        async with aclosing(lines):
+            assert (await anext(lines)).text == "a new remark"
+
+    run_cluster(scenario, 2, within=30.0)
