@@ -345,7 +345,10 @@ class MessageBus:
         kernel, node_id = self._kernel, outbox.node_id
         envelopes, deadline = [envelope for envelope, _ in batch], self._clock.now() + TIMEOUT
         done = partial(self._on_response, outbox, batch)
-        if node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
+        if outbox.calls > limits.RPC_CALLS_MAX:
+            # A slow node no longer holds publishers back, so nothing else bounds its backlog.
+            done(UnavailableError("the node has too many unacknowledged messages"))
+        elif node_id == kernel.node_id or not (kernel.local.is_untrusted or is_untrusted(node_id)):
             kernel.calls.post(node_id, ENDPOINT, encode(envelopes), deadline, done, gather=True)
         elif kernel.local.is_untrusted:
             relay_id = kernel.log.followed if is_untrusted(node_id) else node_id
