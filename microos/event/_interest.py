@@ -29,7 +29,7 @@ has reached the whole cluster (nats-server#1142).
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
 from math import inf
@@ -158,7 +158,7 @@ Receivers = tuple[tuple[SubscriptionTarget, ...], ...]
 class _SubscriptionBacklog:
     """The changes to this process's subscriptions that one peer hasn't acknowledged."""
 
-    def __init__(self, subscriptions: dict[str, Subscription]) -> None:
+    def __init__(self, subscriptions: Mapping[str, Subscription]) -> None:
         self.number = 0
         self.added = dict(subscriptions)
         self.removed: dict[str, None] = {}
@@ -213,32 +213,85 @@ class _InterestPeer:
         self.is_full = False
 
         # What it tells us.
-        self.subscriptions: dict[str, Subscription] = {}
         self.next_number = 0
         self.is_subscriber = False
         self.is_complete = False
-        """Whether `subscriptions` has caught up with it at least once."""
+        """Whether our copy of its subscriptions has caught up at least once."""
         self.is_introducer = False
         self.has_introduced = False
 
 
+class _SubscriptionTable:
+    """The subscriptions of each process, indexed by pattern.
+
+    Args:
+        cache: Results by topic. The table evicts those that a change may affect.
+    """
+
+    def __init__(self, cache: dict[str, Receivers]) -> None:
+        self._cache = cache
+        self._by_process: dict[PeerId, dict[str, Subscription]] = {}
+        self._index = PatternIndex[tuple[PeerId, str]]()
+        self._sizes: Counter[NodeId] = Counter()
+        """The size of each node's subscriptions. A machine's untrusted clients count as one."""
+
+    def of(self, id: PeerId) -> Mapping[str, Subscription]:
+        return self._by_process.get(id, {})
+
+    def match(self, topic: str) -> list[tuple[PeerId, Subscription]]:
+        return [(id, self._by_process[id][name]) for id, name in self._index.match(topic)]
+
+    def has_room(self, id: PeerId, subscription: Subscription) -> bool:
+        size = self._sizes[registered_id(id.node_id)] + _size_of(subscription)
+        return size <= limits.SUBSCRIPTION_SEGMENTS_MAX
+
+    def add(self, id: PeerId, subscription: Subscription) -> None:
+        self.remove(id, [subscription.name])
+        self._by_process.setdefault(id, {})[subscription.name] = subscription
+        self._sizes[registered_id(id.node_id)] += _size_of(subscription)
+        for pattern in subscription.patterns:
+            self._index.add(pattern, (id, subscription.name))
+            self._evict(pattern)
+
+    def remove(self, id: PeerId, names: Iterable[str]) -> None:
+        """Remove subscriptions of a process, ignoring the names that it doesn't have."""
+        machine = registered_id(id.node_id)
+        subscriptions = self._by_process.get(id, {})
+        for name in names:
+            subscription = subscriptions.pop(name, None)
+            if subscription is None:
+                continue
+            self._sizes[machine] -= _size_of(subscription)
+            for pattern in dict.fromkeys(subscription.patterns):
+                self._index.remove(pattern, (id, name))
+                self._evict(pattern)
+        if not subscriptions:
+            self._by_process.pop(id, None)
+        if not self._sizes[machine]:
+            del self._sizes[machine]
+
+    def clear(self, id: PeerId) -> None:
+        self.remove(id, list(self.of(id)))
+
+    def _evict(self, pattern: str) -> None:
+        if "*" in pattern:
+            self._cache.clear()
+        else:
+            self._cache.pop(pattern, None)
+
+
 class SubscriptionDirectory:
-    """The subscriptions of this process and of its peers."""
+    """Exchanges subscriptions with this process's peers, and finds the receivers of a topic."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._id = PeerId(kernel.node_id, kernel.local.boot)
-        self._own: dict[str, Subscription] = {}
         self._peers: dict[PeerId, _InterestPeer] = {}
         self._members: dict[NodeId, GossipMember] = {}
-        self._index = PatternIndex[tuple[_InterestPeer | None, str]]()
-        """Every subscription, as its peer (or None for this process) and its name."""
-        self._own_size = 0
-        self._sizes: Counter[NodeId] = Counter()
-        """The size of the peers' subscriptions. The untrusted clients of a machine count as one."""
         self.cache: dict[str, Receivers] = {}
-        """Recent results of `receivers`. Any thread may read it, but only this class changes it."""
+        """Recent results of `receivers`. Any thread may read it, but must not change it."""
+        self._table = _SubscriptionTable(self.cache)
         self._is_started = not kernel.settings.client
         """A client takes part only once it needs to, because many only enqueue tasks."""
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
@@ -262,11 +315,11 @@ class SubscriptionDirectory:
 
     def require_room(self, subscription: Subscription) -> None:
         """Raise `LimitError` if this process has too many subscriptions to add another."""
-        if self._own_size + _size_of(subscription) > limits.SUBSCRIPTION_SEGMENTS_MAX:
+        if not self._table.has_room(self._id, subscription):
             raise LimitError(
                 f"cannot subscribe to {subscription.patterns[0]!r}: the patterns of this node's "
-                f"{len(self._own)} subscriptions have reached the limit of "
-                f"{limits.SUBSCRIPTION_SEGMENTS_MAX} segments; spread them over more processes, or "
+                "subscriptions have reached the limit of "
+                f"{limits.SUBSCRIPTION_SEGMENTS_MAX} segments; spread them over more nodes, or "
                 "subscribe to a wildcard pattern such as `user.*` and filter in the application",
                 reason="count",
             )
@@ -274,9 +327,7 @@ class SubscriptionDirectory:
     def add(self, subscription: Subscription) -> None:
         """Add a subscription of this process, and start telling the peers."""
         self._start()
-        self._own_size += _size_of(subscription)
-        self._own[subscription.name] = subscription
-        self._insert(None, subscription)
+        self._table.add(self._id, subscription)
         for peer in self._peers.values():
             peer.backlog.added[subscription.name] = subscription
             peer.has_work.set()
@@ -288,9 +339,7 @@ class SubscriptionDirectory:
 
     def remove(self, name: str) -> None:
         """Remove a subscription of this process."""
-        subscription = self._own.pop(name)
-        self._own_size -= _size_of(subscription)
-        self._delete(None, subscription)
+        self._table.remove(self._id, [name])
         for peer in self._peers.values():
             peer.backlog.remove(name)
             peer.has_work.set()
@@ -328,15 +377,10 @@ class SubscriptionDirectory:
             return found
         alone: list[tuple[SubscriptionTarget, ...]] = []
         groups: dict[str, list[SubscriptionTarget]] = {}
-        for peer, name in self._index.match(topic):
-            if peer is None:
-                subscription = self._own[name]
-                target = self._target(self._id, name)
-            elif peer.is_live:
-                subscription = peer.subscriptions[name]
-                target = self._target(peer.id, name)
-            else:
+        for id, subscription in self._table.match(topic):
+            if id != self._id and not self._peers[id].is_live:
                 continue  # Sending to a dead node would only slow down publishers.
+            target = self._target(id, subscription.name)
             if subscription.group:
                 groups.setdefault(subscription.group, []).append(target)
             else:
@@ -356,22 +400,6 @@ class SubscriptionDirectory:
         health = health_of(member).for_service(name.rpartition(".")[0])
         is_usable = member.state is MemberState.ALIVE and health != "critical"
         return SubscriptionTarget(id.node_id, name, is_usable)
-
-    def _insert(self, peer: _InterestPeer | None, subscription: Subscription) -> None:
-        for pattern in subscription.patterns:
-            self._index.add(pattern, (peer, subscription.name))
-            self._invalidate(pattern)
-
-    def _delete(self, peer: _InterestPeer | None, subscription: Subscription) -> None:
-        for pattern in dict.fromkeys(subscription.patterns):
-            self._index.remove(pattern, (peer, subscription.name))
-            self._invalidate(pattern)
-
-    def _invalidate(self, pattern: str) -> None:
-        if "*" in pattern:
-            self.cache.clear()
-        else:
-            self.cache.pop(pattern, None)
 
     # Waiting.
 
@@ -442,7 +470,7 @@ class SubscriptionDirectory:
             return self._peers[id]
         if id.node_id == self._id.node_id or not self._has_room_for(id.node_id):
             return None
-        peer = _InterestPeer(id, _SubscriptionBacklog(self._own), self._clock.now())
+        peer = _InterestPeer(id, _SubscriptionBacklog(self._table.of(self._id)), self._clock.now())
         self._peers[id] = peer
         self._review(peer)
         if peer.is_forgotten:
@@ -482,7 +510,7 @@ class SubscriptionDirectory:
         if peer.is_forgotten:
             return
         del self._peers[peer.id]
-        self._drop(peer, list(peer.subscriptions))
+        self._table.clear(peer.id)
         peer.is_forgotten = True
         peer.is_live = False
         peer.has_work.set()
@@ -567,7 +595,7 @@ class SubscriptionDirectory:
         peer.heard_at = self._clock.now()
         peer.silent_since = inf
         if ack.status is InterestStatus.START_OVER:
-            peer.backlog = _SubscriptionBacklog(self._own)
+            peer.backlog = _SubscriptionBacklog(self._table.of(self._id))
             peer.refresh_at = -inf
             return
         if ack.status is InterestStatus.FULL and not peer.is_full:
@@ -628,9 +656,12 @@ class SubscriptionDirectory:
         # An update is repeated if its acknowledgment was lost, and it may then arrive late.
         if update.number == peer.next_number:
             peer.next_number += 1
-            self._drop(peer, update.removed)
-            if not self._keep(peer, update.added):
-                status = InterestStatus.FULL
+            self._table.remove(peer.id, update.removed)
+            for subscription in update.added:
+                if self._table.has_room(peer.id, subscription):
+                    self._table.add(peer.id, subscription)
+                else:
+                    status = InterestStatus.FULL
             peer.is_subscriber = update.is_subscriber
             peer.is_complete |= update.is_complete
             self._wake([_FIRST_MESSAGE])
@@ -651,35 +682,10 @@ class SubscriptionDirectory:
             if other.id.node_id == peer.id.node_id and other is not peer:
                 self._forget(other)
         if peer.next_number:
-            self._drop(peer, list(peer.subscriptions))
+            self._table.clear(peer.id)
             peer.next_number = 0
             peer.refresh_at = -inf  # It may have forgotten our subscriptions too.
             peer.has_work.set()
-
-    def _keep(self, peer: _InterestPeer, subscriptions: Collection[Subscription]) -> bool:
-        """Store a peer's subscriptions, and return whether there was room for all of them."""
-        machine = registered_id(peer.id.node_id)
-        has_room = True
-        for subscription in subscriptions:
-            self._drop(peer, [subscription.name])
-            size = _size_of(subscription)
-            if self._sizes[machine] + size > limits.SUBSCRIPTION_SEGMENTS_MAX:
-                has_room = False
-                continue
-            self._sizes[machine] += size
-            peer.subscriptions[subscription.name] = subscription
-            self._insert(peer, subscription)
-        return has_room
-
-    def _drop(self, peer: _InterestPeer, names: Collection[str]) -> None:
-        machine = registered_id(peer.id.node_id)
-        for name in names:
-            subscription = peer.subscriptions.pop(name, None)
-            if subscription is not None:
-                self._sizes[machine] -= _size_of(subscription)
-                self._delete(peer, subscription)
-        if not self._sizes[machine]:
-            del self._sizes[machine]
 
 
 def _informs_us_by(peer: _InterestPeer) -> float:

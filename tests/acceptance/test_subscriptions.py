@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from microos import Node
 from microos._admin.operations.telemetry import tail_logs
 from microos._base import limits
+from microos._base.callbacks import do_nothing
 from microos.errors import LimitError
 from microos.event._interest import REFRESH_INTERVAL, WAIT_MAX, SubscriptionsRejected
 from microos.log._recent import recent
@@ -185,7 +186,7 @@ def test_subscriptions_are_bounded_even_if_a_client_ignores_the_limit(
             with pytest.raises(LimitError, match="limit of 4 segments"):
                 await stack.enter_async_context(client.subscribe("b"))
 
-            client._messages._directory._own_size = 0
+            monkeypatch.setattr(client._messages._directory, "require_room", do_nothing)
             await stack.enter_async_context(client.subscribe("b"))
             assert [await member.publish(topic, 1) for topic in ("a.1", "b")] == [1, 0]
         await check_delivery(cluster, client, member)
