@@ -77,7 +77,7 @@ def storage_codec_of(hint: Any, where: str) -> Codec[Any]:
     """Return the codec for the declared type of a bucket, a table or a config value.
 
     A message leaves out a field with `Field(exclude=True)`, as its author intended. Storage has the
-    only copy of a value, so it would lose that field for good.
+    only copy of a value, so that field would be lost.
 
     Raises:
         TypeError: If values of this type can't survive a round trip, or have an excluded field.

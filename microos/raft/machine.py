@@ -59,7 +59,7 @@ class SessionEvent:
 
 
 class AdmissionChange(msgspec.Struct, frozen=True):
-    """The machines of a cluster with join tokens. One that has left for good is in neither set."""
+    """The machines of a cluster with join tokens. One that has left is in neither set."""
 
     admitted: frozenset[NodeId]
     revoked: frozenset[NodeId]
