@@ -5,7 +5,7 @@ A datagram's payload is a single MessagePack array of gossip messages, which may
 | offset | size | field |
 |---|---|---|
 | 0 | 2 | magic `MO` |
-| 2 | 1 | protocol version, 10 |
+| 2 | 1 | protocol version, 11 |
 | 3 | 1 | flags: 1 encrypted, 8 contact (for the replay guard); receivers ignore others |
 | 4 | 4 | label hash: the low 32 bits of the cluster label's xxh64 |
 | 8 | 1 | key ID, or 0 for plaintext |
@@ -53,7 +53,7 @@ from microos._security.keyring import DecryptionError, Keyring
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 10
+VERSION = 11
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""
@@ -206,8 +206,10 @@ def unpack_preface(data: bytes, label: int) -> int:
     """
     assert len(data) == PREFACE_SIZE
     magic, version, flags, found = _PREFACE.unpack(data)
-    if magic != MAGIC or version != VERSION:
+    if magic != MAGIC:
         raise RemoteProtocolError(f"expected a microos preface, got {data!r}")
+    if version != VERSION:
+        raise RemoteProtocolError(f"expected protocol version {VERSION}, got {version}")
     if found != label:
         raise WrongClusterError(f"expected cluster label {label:08x}, got {found:08x}")
     return int(flags)

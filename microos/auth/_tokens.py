@@ -346,17 +346,22 @@ class TokenCodec:
                 "premature", "it is not yet valid; check for clock skew between hosts"
             )
         audience = frozenset([claims.aud] if isinstance(claims.aud, str) else claims.aud)
+        if issuer in audience:
+            audience = frozenset()  # It is valid for the whole cluster.
+        if claims.cnf.node:
+            audience = frozenset()  # Its holder restricts it instead; see `TokenRecipient`.
+        held = self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token)
         return Identity(
             claims.sub,
             frozenset(claims.scope.split()),
             claims.client_id,
-            frozenset() if issuer in audience or claims.cnf.node else audience,
+            audience,
             min(claims.exp, key_expiry - LEEWAY),
             claims.meta,
             token,
-            self._held_scopes(claims) if self._has_accounts else self._confirmed_scopes(token),
-            claims.cnf.node,
-            claims.cnf.service,
+            held=held,
+            holder=claims.cnf.node,
+            is_service=claims.cnf.service,
         )
 
     def _verify_signature(self, token: str) -> tuple[str, _TokenClaims]:

@@ -99,8 +99,10 @@ class InterestUpdate(msgspec.Struct, frozen=True, array_like=True):
 
     sender: PeerId
     receiver: PeerId
+    generation: int
+    """Increases whenever the sender starts over. A new generation replaces all earlier updates."""
     number: int
-    """Counts the sender's updates to this receiver. Update 0 replaces all earlier ones."""
+    """Counts the updates of this generation, from 0."""
     removed: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
     added: Annotated[tuple[Subscription, ...], msgspec.Meta(max_length=UPDATE_SIZE)] = ()
     is_complete: bool = True
@@ -158,7 +160,8 @@ Receivers = tuple[tuple[SubscriptionTarget, ...], ...]
 class _SubscriptionBacklog:
     """The changes to this process's subscriptions that one peer hasn't acknowledged."""
 
-    def __init__(self, subscriptions: Mapping[str, Subscription]) -> None:
+    def __init__(self, generation: int, subscriptions: Mapping[str, Subscription]) -> None:
+        self.generation = generation
         self.number = 0
         self.added = dict(subscriptions)
         self.removed: dict[str, None] = {}
@@ -178,10 +181,12 @@ class _SubscriptionBacklog:
         removed: list[str] = []
         while self.removed and len(removed) < UPDATE_SIZE:
             removed.append(self.removed.popitem()[0])
+        if self.removed:
+            # A name can be removed and added again, so no addition may overtake a removal.
+            return tuple(removed), ()
         added: dict[str, Subscription] = {}
         size = 0
-        # A name can be removed and added again, so no addition may overtake a removal.
-        for name, subscription in () if self.removed else self.added.items():
+        for name, subscription in self.added.items():
             if size >= UPDATE_SIZE:
                 break
             added[name] = subscription
@@ -213,6 +218,7 @@ class _InterestPeer:
         self.is_full = False
 
         # What it tells us.
+        self.generation = 0
         self.next_number = 0
         self.is_subscriber = False
         self.is_complete = False
@@ -292,6 +298,7 @@ class SubscriptionDirectory:
         self.cache: dict[str, Receivers] = {}
         """Recent results of `receivers`. Any thread may read it, but must not change it."""
         self._table = _SubscriptionTable(self.cache)
+        self._generation = 0
         self._is_started = not kernel.settings.client
         """A client takes part only once it needs to, because many only enqueue tasks."""
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
@@ -363,12 +370,12 @@ class SubscriptionDirectory:
         """
         if not self._is_informed:
             self._start()
-            self._is_informed = self._is_joined() and not self._awaited(_informs_us_by)
+            self._is_informed = self._is_joined() and not self._awaited(_first_message_deadline)
         return self._is_informed
 
     async def wait_informed(self) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
-        await self._wait_for_peers(_FIRST_MESSAGE, _informs_us_by)
+        await self._wait_for_peers(_FIRST_MESSAGE, _first_message_deadline)
 
     def receivers(self, topic: str) -> Receivers:
         """Return the subscriptions of live processes that match a topic."""
@@ -470,13 +477,17 @@ class SubscriptionDirectory:
             return self._peers[id]
         if id.node_id == self._id.node_id or not self._has_room_for(id.node_id):
             return None
-        peer = _InterestPeer(id, _SubscriptionBacklog(self._table.of(self._id)), self._clock.now())
+        peer = _InterestPeer(id, self._new_backlog(), self._clock.now())
         self._peers[id] = peer
         self._review(peer)
         if peer.is_forgotten:
             return None
-        self._kernel.tasks.on_start(partial(self._keep_informed, peer))
+        self._kernel.tasks.on_start(partial(self._send_updates, peer))
         return peer
+
+    def _new_backlog(self) -> _SubscriptionBacklog:
+        self._generation += 1
+        return _SubscriptionBacklog(self._generation, self._table.of(self._id))
 
     def _has_room_for(self, node_id: NodeId) -> bool:
         if not is_untrusted(node_id):
@@ -518,7 +529,7 @@ class SubscriptionDirectory:
 
     # Sending updates.
 
-    async def _keep_informed(self, peer: _InterestPeer) -> None:
+    async def _send_updates(self, peer: _InterestPeer) -> None:
         """Send a peer this process's changes, one update at a time, until it is forgotten."""
         with on_behalf_of(None):
             while not peer.is_forgotten:
@@ -543,6 +554,7 @@ class SubscriptionDirectory:
         return InterestUpdate(
             self._id,
             peer.id,
+            backlog.generation,
             backlog.number,
             removed,
             added,
@@ -595,7 +607,7 @@ class SubscriptionDirectory:
         peer.heard_at = self._clock.now()
         peer.silent_since = inf
         if ack.status is InterestStatus.START_OVER:
-            peer.backlog = _SubscriptionBacklog(self._table.of(self._id))
+            peer.backlog = self._new_backlog()
             peer.refresh_at = -inf
             return
         if ack.status is InterestStatus.FULL and not peer.is_full:
@@ -648,12 +660,13 @@ class SubscriptionDirectory:
         if peer is None:
             raise UnavailableError("the sender has left, or its machine runs too many processes")
         peer.heard_at = self._clock.now()
-        if update.number > peer.next_number:
+        if update.generation > peer.generation and update.number == 0:
+            self._start_over(peer, update.generation)
+        if update.generation != peer.generation or update.number > peer.next_number:
             return InterestAck(InterestStatus.START_OVER)
-        if update.number == 0:
-            self._start_over(peer)
         status = InterestStatus.APPLIED
-        # An update is repeated if its acknowledgment was lost, and it may then arrive late.
+        # An update is repeated if its acknowledgment was lost, and the copy may arrive after later
+        # updates. That includes update 0, which is why only a new generation clears the table.
         if update.number == peer.next_number:
             peer.next_number += 1
             self._table.remove(peer.id, update.removed)
@@ -674,13 +687,14 @@ class SubscriptionDirectory:
         )
         return InterestAck(status, introductions)
 
-    def _start_over(self, peer: _InterestPeer) -> None:
+    def _start_over(self, peer: _InterestPeer, generation: int) -> None:
         """Discard whatever the sender of a first update has told us before."""
         # Handlers keep their names across a restart, so the subscriptions of the node's previous
         # process would deliver each message to them a second time.
         for other in list(self._peers.values()):
             if other.id.node_id == peer.id.node_id and other is not peer:
                 self._forget(other)
+        peer.generation = generation
         if peer.next_number:
             self._table.clear(peer.id)
             peer.next_number = 0
@@ -688,7 +702,7 @@ class SubscriptionDirectory:
             peer.has_work.set()
 
 
-def _informs_us_by(peer: _InterestPeer) -> float:
+def _first_message_deadline(peer: _InterestPeer) -> float:
     """Return the time until which a process's first message waits for a peer."""
     owes_introductions = peer.is_introducer and not peer.has_introduced
     if owes_introductions or not peer.is_complete:

@@ -238,7 +238,7 @@ class DurableStore:
         self, write: DurableWrite, deadline: float
     ) -> DurableWritten | DurableConflict:
         """Commit a write. Raises the same errors as `kernel.log.execute`."""
-        write = replace(write, awaits_clock=True)
+        write = replace(write, requires_running_clock=True)
         while True:
             timeout = deadline - self._clock.now()
             result = await self._kernel.log.execute(DurableMachine, write, timeout=timeout)

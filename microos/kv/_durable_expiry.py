@@ -128,8 +128,10 @@ class DurableExpiry:
         be, so each node relies on its estimate only after it has committed one.
         """
         term = self._machine.clock.term
+        epoch, _ = term
+        current_epoch, _ = self._current_term()
         # A restore starts a new epoch, and can bring back an earlier state of the same term.
-        return self._synchronized_in == term and term[0] == self._current_term()[0]
+        return self._synchronized_in == term and epoch == current_epoch
 
     def _current_term(self) -> EpochTerm:
         group = self._kernel.log.member_group

@@ -78,8 +78,11 @@ class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The TTL in milliseconds. 0 means no expiry, and None preserves the current expiry."""
     condition: _Version | None = None
     """The version that the keys must have, or `NO_VERSION` if they must be absent."""
-    awaits_clock: bool = False
-    """Whether to turn the write away while the clock is paused, which the submitter must handle."""
+    requires_running_clock: bool = False
+    """Whether to turn the write away while the clock is paused, so that the submitter retries it.
+
+    This is false only in logs that predate the clock, whose writes must be replayed as accepted.
+    """
 
 
 class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -177,7 +180,10 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
             self.clock.time += max(0, log_time - self._log_time)
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
-        is_accepted = self._consult_clock(command, stamp)
+        if isinstance(command, DurableWrite):
+            is_accepted = self._may_write(command, stamp)
+        else:
+            is_accepted = self._apply_to_clock(command, stamp)
         touched = self._remove_expired()
         if is_accepted and isinstance(command, DurableWrite):
             events.append(DurableKeysTouched((*touched, *[name for name, _ in command.items])))
@@ -189,11 +195,16 @@ class DurableMachine(TypedMachine[Command, Result, _DurableSnapshot]):
         events.append(DurableKeysTouched(tuple(touched)))
         return DurableWritten(self.revision) if is_accepted else TtlClockPaused()
 
-    def _consult_clock(self, command: Command, stamp: CommandStamp) -> bool:
-        """Apply a command's effect on the clock, and return whether the clock permits it."""
+    def _may_write(self, write: DurableWrite, stamp: CommandStamp) -> bool:
+        """Return False if the write's outcome could depend on a clock that is still paused."""
+        involves_ttl = bool(write.ttl or self._expiries)
+        if involves_ttl and write.requires_running_clock:
+            return self.clock.is_running(stamp)
+        return True
+
+    def _apply_to_clock(self, command: Command, stamp: CommandStamp) -> bool:
+        """Apply a command's effect on the clock, and return False if it is out of date."""
         match command:
-            case DurableWrite(ttl=ttl, awaits_clock=True):
-                return self.clock.is_running(stamp) or not (ttl or self._expiries)
             case RecordWallClock():
                 return self.clock.record(command, stamp)
             case ResumeTtlClock():

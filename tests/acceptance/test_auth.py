@@ -638,7 +638,7 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
             await c.auth.issue("billing", secret)
         assert await is_valid(c, token.access_token)
         cluster.heal()
-        await cluster.wait_until(lambda: c.statistics().leader != "", 5.0)
+        await cluster.wait_until(lambda: not c.config.read("any").is_stale, 5.0)
         assert await is_valid(a, (await c.auth.issue("billing", secret)).access_token)
         with pytest.raises(ConflictError):
             await c.auth.accounts.create("billing")

@@ -90,10 +90,11 @@ IDLE = {
     "gossip",
     "raft.HeartbeatRequest",
     "raft.HeartbeatResponse",
-    # Anti-entropy in the KV store.
-    "rpc",
+    # Each replica confirms that it is fresh.
     "raft.ReadIndexRequest",
     "raft.ReadIndexResponse",
+    # Anti-entropy in the KV store.
+    "rpc",
     # Keep-alives for links, and for the session that the write opened.
     "link",
     "session",

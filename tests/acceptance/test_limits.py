@@ -111,8 +111,8 @@ def test_queued_calls_run_in_order_and_within_their_deadlines() -> None:
         assert 55 <= len(load.responses) <= 72
         assert load.responses == sorted(load.responses)
         assert load.responses[-1] - started <= 0.62
-        # The last few may just miss their deadline.
-        assert 97 <= len(load.rejected) + len(load.responses) <= 100
+        # Each of the last four is admitted at the very end of its time, and may miss its deadline.
+        assert 96 <= len(load.rejected) + len(load.responses) <= 100
 
     run_cluster(scenario, 2, services=api_on(1, rate=100, burst=10, wait=True))
 

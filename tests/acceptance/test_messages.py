@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 import trio
 
+from microos._base.callbacks import do_nothing
 from microos.event._transient import MessageFailed
 from microos.service._service import Service
 from tests.sim.scenario import Cluster, run_cluster
@@ -115,14 +116,16 @@ def test_subscription_receives_the_messages_of_its_type_until_it_ends() -> None:
     assert "order IDs must not be negative" in invalid.error
 
 
-def test_group_loses_no_message_when_one_of_its_subscribers_stops() -> None:
+def test_group_loses_no_message_when_one_of_its_subscribers_stops(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         got = []
         async with cluster[1].subscribe("order.*", type=int, group="pool") as staying:
             async with cluster[2].subscribe("order.*", group="pool"):
-                pass
-            # Node 0 hasn't learned yet that the second subscriber has stopped.
+                # Node 0 never learns that this subscriber has stopped.
+                monkeypatch.setattr(cluster[2]._messages._directory, "remove", do_nothing)
             for number in range(20):
                 assert await cluster[0].publish("order.paid", number) == 1
             await cluster.sleep(1.0)

@@ -12,6 +12,7 @@ from microos._base.hashing import label_hash
 from microos._base.types import Address, BootId, parse_address
 from microos._net import wire
 from microos._net.network import ByteStream
+from microos._security.user_credential import NONCE_SIZE, PROOF_SIZE
 from microos.errors import NoQuorumError
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -56,6 +57,24 @@ def test_no_kind_of_connection_can_skip_the_proof(flags: int) -> None:
         await cluster.sleep(0.5)
 
         assert (await stream.receive_some(1000)).endswith(b"other_user")
+
+    run_cluster(scenario, 1, first=0)
+
+
+def test_a_node_rejects_its_own_proof() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await start_as_ann(cluster, 1)
+        stream = await cluster.outside_host().dial(parse_address(cluster[0].address))
+        preface = wire.pack_preface(label_hash(cluster.settings.cluster), wire.FLAG_USER)
+        await stream.send_all(preface + bytes(NONCE_SIZE))
+        await cluster.sleep(0.5)
+
+        challenge = await stream.receive_some(1000)
+        assert len(challenge) == len(preface) + NONCE_SIZE + PROOF_SIZE
+        await stream.send_all(challenge[-PROOF_SIZE:])
+        await cluster.sleep(0.5)
+
+        assert counters(cluster)["links.other_user"] == 1
 
     run_cluster(scenario, 1, first=0)
 

@@ -16,8 +16,18 @@ from microos import Node
 from microos._admin.operations.telemetry import tail_logs
 from microos._base import limits
 from microos._base.callbacks import do_nothing
+from microos.discovery import Subscription
 from microos.errors import LimitError
-from microos.event._interest import REFRESH_INTERVAL, WAIT_MAX, SubscriptionsRejected
+from microos.event._interest import (
+    REFRESH_INTERVAL,
+    UPDATE_SIZE,
+    WAIT_MAX,
+    InterestAck,
+    InterestUpdate,
+    SubscriptionDirectory,
+    SubscriptionsRejected,
+    _SubscriptionBacklog,
+)
 from microos.log._recent import recent
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -241,3 +251,40 @@ def test_a_log_tail_sees_the_next_line_of_a_node_whose_clock_is_behind() -> None
             assert (await anext(lines)).text == "a new remark"
 
     run_cluster(scenario, 2, within=30.0)
+
+
+def test_late_copies_of_updates_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    received: list[tuple[SubscriptionDirectory, InterestUpdate]] = []
+    apply = SubscriptionDirectory._apply
+
+    def record(directory: SubscriptionDirectory, update: InterestUpdate) -> InterestAck:
+        received.append((directory, update))
+        return apply(directory, update)
+
+    monkeypatch.setattr(SubscriptionDirectory, "_apply", record)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        publisher, subscriber = cluster.nodes
+        await check_delivery(cluster, subscriber, publisher)
+        async with subscriber.subscribe("a"):
+            for directory, update in received:
+                apply(directory, update)
+                assert await publisher.publish("a", 1) == 1
+
+    run_cluster(scenario, 2)
+
+
+def test_a_name_that_is_added_again_survives_a_long_backlog_of_removals() -> None:
+    backlog = _SubscriptionBacklog(1, {})
+    known = {f"s{number}" for number in range(2 * UPDATE_SIZE)}
+    for name in sorted(known):
+        backlog.remove(name)
+    backlog.added["s0"] = Subscription(name="s0", patterns=("a",))
+
+    while backlog.added or backlog.removed:
+        removed, added = backlog.take()
+        known -= set(removed)
+        known |= {subscription.name for subscription in added}
+
+    assert known == {"s0"}

@@ -20,6 +20,7 @@ from microos._base.codec import encode_in_order
 from microos._base.types import BootId
 from microos._net import wire
 from microos.blocking import Node
+from microos.errors import RemoteProtocolError
 from tests.compatibility import shop
 from tests.compatibility.messages import describe, message_types
 
@@ -131,10 +132,19 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     assert problems == []
 
 
-def test_saved_packets_are_accepted(release: Path) -> None:
+def test_saved_packets_are_accepted_unless_the_protocol_version_has_changed(release: Path) -> None:
     saved = {name: bytes.fromhex(data) for name, data in load(release / "packets.json").items()}
     datagram = wire.Datagram(BootId(8), 9, shop.DATAGRAM_PAYLOAD)
 
+    saved_version = saved["preface"][len(wire.MAGIC)]
+    if saved_version != wire.VERSION:
+        with pytest.raises(
+            RemoteProtocolError, match=f"version {wire.VERSION}, got {saved_version}"
+        ):
+            wire.unpack_datagram(saved["datagram"], 7)
+        with pytest.raises(RemoteProtocolError):
+            wire.unpack_preface(saved["preface"], 7)
+        return
     assert wire.unpack_datagram(saved["datagram"], 7) == datagram
     assert wire.unpack_datagram(saved["encrypted_datagram"], 7, shop.keyring()) == datagram
     assert wire.unpack_preface(saved["preface"], 7) == wire.FLAG_CONTROL

@@ -43,6 +43,7 @@ class OneNode:
     is_untrusted = False
     keyring: Keyring | None = None
     has_leader = True
+    is_stale = False
 
     def __init__(self, nursery: trio.Nursery) -> None:
         # Not shared by tests: a `SystemClock` is bound to the first event loop that reads it.

@@ -229,6 +229,7 @@ def test_a_restore_brings_back_keys_and_ttls_but_never_a_version() -> None:
     async def replacement(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.sleep(70.0)  # Its log time is now beyond the offer's expiry.
+        # Only log time should pass the expiry, because the age of a backup counts toward a TTL.
         cluster.shift_wall_clock(0, -70.0)
         shelf = stock(cluster[0])
         await shelf.put("pen", 1, ttl=inf)

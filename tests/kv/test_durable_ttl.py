@@ -9,7 +9,10 @@ import pytest
 
 import microos
 from microos import ConflictError, MicroosError, NoQuorumError
+from microos._base.types import Index, Term
 from microos.kv._bucket import Bucket
+from microos.kv._ttl_clock import RecordWallClock, ResumeTtlClock, TtlClock
+from microos.raft.entry import CommandStamp
 from tests.acceptance.test_client import start_client
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -228,3 +231,13 @@ def test_the_age_of_a_backup_counts() -> None:
 
     run_cluster(original, 1)
     run_cluster(replacement, 1, seed=1)
+
+
+def test_the_ttl_clock_never_goes_backward() -> None:
+    clock = TtlClock(time=5000, term=(1, 1), offsets={"a": 100_000})
+    set_back = RecordWallClock(term=(1, 2), node_id="a", wall=101_000)
+    stamp = CommandStamp(epoch=1, index=Index(9), term=Term(2), time=0)
+
+    assert clock.resume(ResumeTtlClock(set_back, log_time=0, estimate=None), stamp, is_in_use=True)
+
+    assert clock.time == 5000

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ import trio
 import microos
 from microos import aio, blocking
 from microos._base.task_pool import IDLE_MAX
+from microos._cluster.calls.streams import TIME_SLICE
 from microos._portal import threads
 from microos._portal.threads import ThreadsStuck
 from microos.testing import eventually
@@ -216,6 +218,23 @@ def test_an_interrupted_reader_misses_no_item() -> None:
                     return found
 
     assert asyncio.run(asyncio.wait_for(main(), 30.0)) == [*range(200)]
+
+
+def test_a_reader_that_never_waits_gets_the_items_that_have_arrived() -> None:
+    async def main() -> list[int]:
+        found: list[int] = []
+        async with (
+            aio.open(shop, settings=LOCAL) as node,
+            node.call(numbers, 20) as items,
+        ):
+            while len(found) < 20:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0):
+                        found.append(await anext(items))
+                await asyncio.sleep(2 * TIME_SLICE)
+        return found
+
+    assert asyncio.run(asyncio.wait_for(main(), 30.0)) == [*range(20)]
 
 
 def test_the_error_that_stopped_a_node_is_reported_by_the_next_one() -> None:

@@ -1,14 +1,17 @@
-"""Nodes running the previous release interoperate with nodes running this version."""
+"""A node running the previous release is upgraded as docs/compatibility.md describes."""
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 import tarfile
 from io import BytesIO
 from pathlib import Path
 
 import pytest
 
+from microos._net import wire
 from tests.proc.processes import Process, Processes, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -42,9 +45,38 @@ def is_fully_replicated(node: Process) -> bool:
     return replicas == [1024, 1024] and not ring["joint"]
 
 
-def test_a_node_of_the_last_release_works_with_this_version_and_is_upgraded(
-    released: Path, tmp_path: Path
-) -> None:
+def test_a_node_of_the_last_release_is_upgraded(released: Path, tmp_path: Path) -> None:
+    if f"\nVERSION = {wire.VERSION}\n" in (released / "microos/_net/wire.py").read_text():
+        check_rolling_upgrade(released, tmp_path)
+    else:
+        check_upgrade_after_stopping(released, tmp_path)
+
+
+def check_upgrade_after_stopping(released: Path, tmp_path: Path) -> None:
+    """Nodes with different protocol versions stay apart, and the data survives the upgrade."""
+    with Processes(tmp_path, PYTHONPATH=str(released)) as nodes:
+        old, new = nodes.make(2, seeds=1)
+        new._environment = {**new._environment, "PYTHONPATH": str(ROOT)}
+        old.start()
+        command = [str(Path(sys.executable).with_name("microos")), "config", "set", "orders", "1"]
+        command += ["--node", old.address, "--cluster", nodes.cluster]
+        environment = {**os.environ, **old._environment}
+        eventually(lambda: "node.ready" in old.log_text(), "the old node is ready")
+        subprocess.run(command, env=environment, check=True)
+
+        new.start()
+        eventually(lambda: "links.foreign" in old.log_text(), "the old node rejects the new one")
+        assert not new.status()["ready"]
+
+        assert old.terminate() == 0
+        old._environment = new._environment
+        old.start()
+        nodes.wait_until_formed()
+        for node in (old, new):
+            assert node.read("orders")["value"] == 1
+
+
+def check_rolling_upgrade(released: Path, tmp_path: Path) -> None:
     with Processes(tmp_path, PYTHONPATH=str(released)) as nodes:
         old, new = nodes.make(2, seeds=1)
         new._environment = {**new._environment, "PYTHONPATH": str(ROOT)}

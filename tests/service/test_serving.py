@@ -223,7 +223,9 @@ async def test_the_strings_of_a_remote_error_are_bounded() -> None:
         await node.send(sent("shop.fail", "long"))
 
     assert len(str(caught.value)) < limits.HANDLER_ERROR_LENGTH + 100
-    assert len(str(caught.value.facts["traceback"])) == limits.TRACEBACK_LENGTH
+    traceback = str(caught.value.facts["traceback"])
+    assert len(traceback) <= limits.TRACEBACK_LENGTH
+    assert "raise ERRORS[how]" in traceback, "the long message displaced the frames"
 
 
 async def test_a_result_of_another_type_is_a_remote_error() -> None:

@@ -387,6 +387,9 @@ class ItemReceiver(Handle, Generic[T]):
     async def _wait_readable(self) -> None:
         """Wait until `_items` isn't empty, or raise the error that ends the iteration."""
         if length_hint(self._items):
+            # If this checkpoint is cancelled, the next read must skip it. A reader that polls with
+            # a very short timeout would otherwise never get the items that are already here.
+            self._slice_ends = inf
             await self.scheduler.checkpoint()
         while not length_hint(self._items):
             if self._batch is not None:

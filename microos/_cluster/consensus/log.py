@@ -16,7 +16,7 @@ import trio
 from microos._base.codec import encode
 from microos._base.types import NodeId
 from microos._cluster.consensus.observer import ClientGroup
-from microos._cluster.consensus.session import ABANDONED, NodeSession
+from microos._cluster.consensus.session import HISTORY_REPLACED, NodeSession
 from microos._cluster.local_node import LocalNode
 from microos._cluster.membership.directory import MemberDirectory
 from microos._cluster.statistics import names_of
@@ -124,7 +124,7 @@ class ReplicatedLog:
                     )
                 except NoQuorumError as error:
                     # The command was never sent, so a shared session can simply be replaced.
-                    if error.reason != ABANDONED or session is not None:
+                    if error.reason != HISTORY_REPLACED or session is not None:
                         raise
 
     async def session(self, ttl: float, *, timeout: float) -> NodeSession:

@@ -388,6 +388,7 @@ class ClientGroup:
         deadline = started + self.stream.timeout
         try:
             reply = await self._calls.attempt(member, PROBE, b"", deadline)
+            # The origin's number lags behind the registry's until the new snapshot is loaded.
             if await self._wait_applied(decode_index(reply.body), deadline, self._origin.history):
                 self.freshness.confirm(started)
                 return True
@@ -512,8 +513,8 @@ class ClientGroup:
                     if self.machines.applied >= read_index:
                         self.freshness.confirm(probed_at)
                     self.stream.leader = message.leader or None
-                    is_stale = self.stream.is_lagging and not self._is_added
-                    if self.stream.leader != self.leader and not is_stale:
+                    hides_leader = self.stream.is_lagging and not self._is_added
+                    if self.stream.leader != self.leader and not hides_leader:
                         self.leader = self.stream.leader
                         self.sessions.notify()
                     if self._is_added:

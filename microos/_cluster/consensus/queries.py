@@ -21,7 +21,7 @@ from math import inf
 from typing import Generic, TypeVar
 
 from microos._base.backoff import Backoff
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.scopes import CancelScopes
 from microos._base.types import NodeId
 from microos._cluster.calls.incoming import IncomingCall
@@ -77,8 +77,8 @@ class MemberQuery(Generic[Q, R]):
         self,
         kernel: Kernel,
         endpoint: str,
-        decode_request: Callable[[bytes], Q],
-        decode_response: Callable[[bytes], R],
+        decode_request: Decoder[Q],
+        decode_response: Decoder[R],
         respond: Callable[[Q], Awaitable[R]],
         *,
         prepare: Callable[[Q, float], Awaitable[None]] | None = None,

@@ -10,7 +10,7 @@ import trio
 from microos._base.types import SessionId
 from microos.errors import NoQuorumError
 
-ABANDONED = "history_replaced"
+HISTORY_REPLACED = "history_replaced"
 """The reason of the error that `abandoned_error` returns."""
 
 
@@ -19,7 +19,7 @@ def abandoned_error() -> NoQuorumError:
     return NoQuorumError(
         "the command was not sent: the cluster's history was replaced, which ended the command's "
         "session; try again",
-        reason=ABANDONED,
+        reason=HISTORY_REPLACED,
     )
 
 
