@@ -221,7 +221,8 @@ class RejectedError(MicroosError):
 
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
     ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir`,
-    `bucket_kind`, `not_durable` and `may_evict`, and a restore uses `unauthenticated`.
+    `bucket_kind`, `not_durable` and `may_evict`. A restore uses `unauthenticated`, and issuing a
+    token without a cluster secret uses `no_secret`.
 
     To reject a call, raise this class or your own subclass from a handler. If the calling process
     has imported your subclass, the error is re-raised in that process with its type and attributes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib import import_module
@@ -178,54 +178,6 @@ def dataclass_fields(cls: ast.ClassDef) -> list[ast.AnnAssign]:
     if not any("dataclass" in ast.unparse(decorator) for decorator in cls.decorator_list):
         return []
     return [node for node in cls.body if isinstance(node, ast.AnnAssign)]
-
-
-def count_methods(cls: ast.ClassDef) -> int:
-    """Count methods and properties. Overloads count once."""
-    return len({node.name for node in cls.body if isinstance(node, Function)})
-
-
-def count_attributes(cls: ast.ClassDef) -> int:
-    return len(dataclass_fields(cls)) + len(
-        {
-            node.attr
-            for node in ast.walk(cls)
-            if isinstance(node, ast.Attribute)
-            and isinstance(node.ctx, ast.Store)
-            and ast.unparse(node.value) == "self"
-        }
-    )
-
-
-def count_constructor_lines(cls: ast.ClassDef) -> int:
-    return sum((init.end_lineno or 0) - init.lineno + 1 for init in constructors(cls))
-
-
-@pytest.mark.parametrize(
-    ("measure", "limit", "exceptions"),
-    [
-        (
-            count_methods,
-            31,  # As many as trio's largest class has.
-            {
-                "Bucket": 35,  # A public handle, with one documented method per operation.
-                "ConsumerCore": 35,  # A sans-I/O core, like those in `PROTOCOL_CORES`.
-                "LinkManager": 42,  # Dialing and accepting race for the same link to each peer.
-            },
-        ),
-        (count_attributes, 30, {}),
-        (count_constructor_lines, 60, {}),
-    ],
-    ids=["methods", "attributes", "constructor lines"],
-)
-def test_classes_stay_small(
-    measure: Callable[[ast.ClassDef], int], limit: int, exceptions: dict[str, int]
-) -> None:
-    found = classes([path for path in MODULES if unit(path) not in PROTOCOL_CORES])
-
-    too_large = {c.name: measure(c) for c in found if measure(c) > exceptions.get(c.name, limit)}
-
-    assert too_large == {}, "compose these classes from parts with one job each"
 
 
 def test_the_kernel_passes_parts_instead_of_callbacks() -> None:

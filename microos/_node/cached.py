@@ -21,7 +21,7 @@ from microos._node.node import Node
 from microos._portal.portal import CANCELLED, interruption_error
 from microos._portal.proxy import handle_of
 from microos._portal.threads import is_thread_abandoned
-from microos._values import Codec, codec_of, hints_of
+from microos._values import Codec, hints_of, storage_codec_of
 from microos.kv._cache import CacheLookup, ResultCache
 from microos.kv._fingerprint import fingerprint, qualified_name
 from microos.service._current import current_node
@@ -299,7 +299,7 @@ class _CachedResults:
             __annotations__={"return": Any if hint is inspect._empty else hint},
             __globals__=names,
         )
-        return codec_of(hints_of(annotated)["return"], self.name)
+        return storage_codec_of(hints_of(annotated)["return"], self.name)
 
     def cache_of(self, node: Node) -> ResultCache:
         node._portal.check_process()

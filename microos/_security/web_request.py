@@ -24,6 +24,20 @@ from microos._base.networks import parse_ip
 WebRequest = Mapping[str, Any]
 """An ASGI scope or a WSGI environment."""
 
+INTERNAL_NETWORKS = tuple(
+    ip_network(each)
+    for each in (
+        "10.0.0.0/8",
+        "100.64.0.0/10",
+        "127.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "::1",
+        "fc00::/7",
+    )
+)
+"""Where a deployment's own proxies are (RFC 1918, RFC 6598 and RFC 4193)."""
+
 HOPS_MAX = 32
 """The number of addresses at the end of `X-Forwarded-For` that are considered."""
 
@@ -121,6 +135,18 @@ class RequestSender(NamedTuple):
         """Return whether the peer claims to forward the request, but isn't trusted to."""
         is_forwarded = bool(self.hops) and self.peer not in self.hops
         return is_forwarded and not is_trusted_proxy(self.peer, trusted_proxies)
+
+    def hides_client(self, trusted_proxies: Sequence[str]) -> bool:
+        """Return whether `client` can only name a proxy, whose address all its users share.
+
+        A public address that claims to be a proxy doesn't count, because anyone could then escape
+        the limits of their own address by sending the header.
+        """
+        if is_trusted_proxy(self.client(trusted_proxies), trusted_proxies):
+            return True
+        address = parse_ip(self.peer)
+        is_internal = address is not None and any(address in each for each in INTERNAL_NETWORKS)
+        return is_internal and self.is_unknown_proxy(trusted_proxies)
 
 
 def is_trusted_proxy(host: str, trusted_proxies: Sequence[str]) -> bool:

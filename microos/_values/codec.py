@@ -74,7 +74,7 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
 
 
 def storage_codec_of(hint: Any, where: str) -> Codec[Any]:
-    """Return the codec for the declared type of a bucket, a table or a config value.
+    """Return the codec for the declared type of a bucket, a table, a config value or a cache.
 
     A message leaves out a field with `Field(exclude=True)`, as its author intended. Storage has the
     only copy of a value, so that field would be lost.

@@ -21,6 +21,8 @@ from typing import (
     ForwardRef,
     Literal,
     NamedTuple,
+    NotRequired,
+    Required,
     TypeVar,
     Union,
     get_args,
@@ -307,6 +309,12 @@ class _ShapeBuilder:
             hints = {}  # The validator reports unresolvable hints in declared types.
         variables = _type_variables(cls, arguments)
         for name, key in keys.items():
+            if _has_exclude_marker(cls, name, hints.get(name)):
+                # Ignoring the marker would send the very field that was meant to stay private.
+                raise TypeError(
+                    f"{cls.__name__}.{name} has Field(exclude=True), which only works in pydantic "
+                    "models and pydantic dataclasses"
+                )
             inner = self.shape(_substitute(hints.get(name, Any), variables))
             shape.fields[key] = RecordField(name, key, inner)
         if issubclass(cls, tuple):
@@ -364,6 +372,16 @@ def _field_names(cls: Any) -> dict[str, str] | None:
     else:
         return None
     return {name: name for name in names}
+
+
+def _has_exclude_marker(cls: Any, name: str, annotation: Any) -> bool:
+    """Return whether a field of a class that isn't pydantic's has `Field(exclude=True)`."""
+    if get_origin(annotation) in (Required, NotRequired):
+        (annotation,) = get_args(annotation)
+    markers = list(getattr(annotation, "__metadata__", ()))
+    if dataclasses.is_dataclass(cls):
+        markers.append(cls.__dataclass_fields__[name].default)
+    return any(type(each).__name__ == "FieldInfo" and each.exclude for each in markers)
 
 
 def _validation_key(name: str, info: Any) -> str:

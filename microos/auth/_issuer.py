@@ -273,7 +273,8 @@ class TokenIssuer:
             raise RejectedError(
                 "issuing tokens requires a cluster secret to encrypt the signing keys; generate "
                 "one with `microos keygen` and set the MICROOS_SECRET environment variable on all "
-                "nodes"
+                "nodes",
+                reason="no_secret",
             )
         return keyring
 

@@ -58,6 +58,7 @@ class LoginProxyUntrusted(msgspec.Struct, frozen=True):
     _logged_as = ("warning", "untrusted_proxy")
 
     address: str
+    advice: str = "if this is your proxy, add it to the setting http.trusted_proxies"
 
 
 class SecretChecker:
@@ -83,6 +84,9 @@ class SecretChecker:
         if sender.is_unknown_proxy(proxies) and now >= self._warned_at + PROXY_WARNING_INTERVAL:
             self._warned_at = now
             self._kernel.telemetry.emit("auth", LoginProxyUntrusted(sender.peer))
+        if sender.hides_client(proxies):
+            # Charging the proxy would let one stranger use up the attempts of every customer.
+            return None
         return sender.client(proxies)
 
     async def hashed(self, name: str, secret: str) -> str:

@@ -28,7 +28,7 @@ from microos.trace._web import _record_handled_exception
 logger = logging.getLogger("microos.http")
 
 DEPLOYMENT_FAULTS = (
-    *("unknown_endpoint", "cluster", "version"),
+    *("unknown_endpoint", "cluster", "version", "no_secret"),
     *("no_data_dir", "bucket_kind", "not_durable", "may_evict"),
 )
 """Reasons for a `RejectedError` that the HTTP client can't fix by changing its request."""

@@ -202,7 +202,7 @@ async def test_environment_values_are_parsed_by_the_declared_type(app: App) -> N
 
 class Member(BaseModel):
     name: str
-    password_hash: str = Field("", exclude=True)
+    password_hash: str = Field(default="", exclude=True)
 
 
 async def test_an_excluded_field_is_left_out_of_messages_and_rejected_by_storage(app: App) -> None:
@@ -237,3 +237,8 @@ async def test_an_excluded_field_is_left_out_of_messages_and_rejected_by_storage
     for declare in (node.kv.bucket, node.config.value):
         with pytest.raises(TypeError, match=r"Member\.password_hash is excluded"):
             declare("members", list[Member])
+    with pytest.raises(TypeError, match=r"Member\.password_hash is excluded"):
+
+        @microos.cached(ttl=60)
+        async def find() -> Member:
+            return ann

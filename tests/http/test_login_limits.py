@@ -158,3 +158,33 @@ def test_a_stranger_is_limited_but_cannot_lock_the_customer_out(
         assert sprayed == ["invalid_client"] * CLIENT_BURST + ["rate_limit"]
         assert get(OWNER, f"/ann/{PASSWORD}", {}) == "ok"
         assert get(PROXY, f"/ann/{PASSWORD}", {"x-forwarded-for": OWNER}) == "ok"
+
+
+@pytest.mark.parametrize(
+    ("proxy", "is_forwarding", "is_target_delayed"),
+    [("127.0.0.1", True, False), ("127.0.0.1", False, True), ("10.9.9.9", True, True)],
+    ids=["local", "local without the header", "unlisted"],
+)
+def test_guesses_through_a_proxy_do_not_lock_other_customers_out_by_default(
+    proxy: str, is_forwarding: bool, is_target_delayed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(passwords, "verify_secret", lambda secret, _: secret == PASSWORD)
+    for name in ("FAILURE_INTERVAL", "CLIENT_INTERVAL"):
+        monkeypatch.setattr(f"microos.auth._guesses.{name}", 1e6)
+    app = Flask("shop")
+    app.get("/<name>/<password>")(log_in)
+
+    def get(client: str, path: str) -> str:
+        headers = {"x-forwarded-for": client} if is_forwarding else {}
+        return over_wsgi(WsgiAuthMiddleware(app))(proxy, path, headers)
+
+    with blocking.open(settings=microos.Settings.local(secret=SETTINGS.secret)) as node:
+        for name in ("ann", "bob"):
+            node.auth.accounts.create(name, user=True)
+        for _ in range(FAILURE_BURST):
+            get(STRANGER, "/bob/wrong")
+        for number in range(CLIENT_BURST):
+            get(STRANGER, f"/user{number}/wrong")
+
+        assert get(OWNER, f"/ann/{PASSWORD}") == "ok"
+        assert get(OWNER, f"/bob/{PASSWORD}") == ("rate_limit" if is_target_delayed else "ok")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated, Any, Literal, TypedDict, Union
+from typing import Annotated, Any, Literal, NotRequired, TypedDict, Union
 
 import msgpack  # type: ignore[import-untyped]
 import msgspec
@@ -390,6 +390,20 @@ class NeedsHidden(BaseModel):
     password: str = Field(exclude=True)
 
 
+@dataclasses.dataclass
+class HiddenByAnnotation:
+    password: Annotated[str, Field(exclude=True)] = ""
+
+
+@dataclasses.dataclass
+class HiddenByDefault:
+    password: str = Field("", exclude=True)
+
+
+class HiddenKey(TypedDict):
+    password: NotRequired[Annotated[str, Field(exclude=True)]]
+
+
 class Unfinished(BaseModel):
     later: "Missing"  # type: ignore[name-defined]  # noqa: F821
 
@@ -403,6 +417,7 @@ class Mixed(msgspec.Struct):
     [
         *(Arbitrary, WithCallback, NeedsHidden, Unfinished, Mixed, Account | Prefixed),
         *(list[complex], dict[str, deque[int]], list[Iterator[int]], list["Missing"]),  # type: ignore[name-defined]  # noqa: F821
+        *(HiddenByAnnotation, HiddenByDefault, HiddenKey, Box[HiddenByDefault]),
         *(Box[NeedsHidden], tuple[Profile, NeedsHidden], tuple[User, type[int]]),
     ],
     ids=str,
