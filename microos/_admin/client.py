@@ -464,7 +464,8 @@ def _rejection_error(address: str, reason: str) -> MicroosError:
     if reason == "other_user":
         return UnauthorizedError(
             f"the node at {address} seems to belong to another user, so nothing was sent to it: "
-            f"{ADMISSION_ADVICE}",
+            f"{ADMISSION_ADVICE}; if the node is yours, or you are root, pass its data directory "
+            "to --node",
             reason="unauthenticated",
         )
     if reason == "cluster":

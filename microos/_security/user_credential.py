@@ -91,7 +91,8 @@ class UserCredential:
 
     def refresh(self) -> None:
         """Read the keys from their files, and generate those that are missing."""
-        newest_first = dict.fromkeys([*self._stored_keys(CREDENTIAL_FILE), *self._keys])
+        directories = [*self._private_directories(), *self._usable_data_dir()]
+        newest_first = dict.fromkeys([*_stored_keys(directories, CREDENTIAL_FILE), *self._keys])
         self._keys = list(newest_first)[:KEYS_MAX]
 
     def nonce(self) -> bytes:
@@ -114,22 +115,30 @@ class UserCredential:
 
         It isn't cached, so that old and new workers still agree after its file has been deleted.
         """
-        return next(self._stored_keys(HTTP_KEY_FILE), self._last_resort)
+        # The data directory comes first, because it outlasts a reboot and a private /tmp.
+        directories = [*self._usable_data_dir(), *self._private_directories()]
+        return next(_stored_keys(directories, HTTP_KEY_FILE), self._last_resort)
 
     def _tags(self, message: Sequence[object]) -> Iterator[bytes]:
         data = encode(message)
         for key in self._keys or [self._last_resort]:
             yield hmac.digest(key, data, "sha256")[:TAG_SIZE]
 
-    def _stored_keys(self, name: str) -> Iterator[bytes]:
-        directories = [each for each in self.runtime_directories if make_private(each)]
+    def _private_directories(self) -> list[Path]:
+        return [each for each in self.runtime_directories if make_private(each)]
+
+    def _usable_data_dir(self) -> list[Path]:
         if self._data_dir is not None and _is_own_data_dir(self._data_dir):
-            directories.append(self._data_dir)
-        for directory in directories:
-            # Any one directory is enough. If none is usable, the node logs it (`is_shared`).
-            with suppress(OSError):
-                if key := _read_key(directory / name) or _create_key(directory / name):
-                    yield key
+            return [self._data_dir]
+        return []
+
+
+def _stored_keys(directories: Sequence[Path], name: str) -> Iterator[bytes]:
+    for directory in directories:
+        # Any one directory is enough. If none is usable, the node logs it (`is_shared`).
+        with suppress(OSError):
+            if key := _read_key(directory / name) or _create_key(directory / name):
+                yield key
 
 
 def runtime_directories() -> list[Path]:

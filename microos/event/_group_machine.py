@@ -18,8 +18,9 @@ of its session isn't counted as a crash.
 
 A group belongs to the service that created it. Trusted nodes may share a group between services,
 but not if the creator or the joining consumer is an untrusted client. Such a client can't keep a
-name from the service that the group is named after, and it holds a limited number of groups. They
-are deleted once the last machine that has consumed in them is revoked.
+name from the service that the group is named after, and it holds a limited number of groups. Once
+the last machine that has consumed in a group is revoked, the group is an *orphan*. It keeps its
+offsets for the service's next machine, but gives way if another service needs its name or its room.
 
 Commits also carry the errors of failed attempts and the positions of new dead letters, so that an
 event leaves the list of failing events and enters that of dead letters in one step. An operator
@@ -443,6 +444,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
     An empty string stands for the trusted nodes that have done so, which no revocation removes.
     """
+    is_orphan: bool = False
+    """Whether its last holder was revoked, and nobody has joined it since."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -514,7 +517,7 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         """Apply one command from an open session. Cost: O(consumers in the group)."""
         match command:
             case JoinGroup():
-                self._reclaim_name(command, stamp, events)
+                self._make_way(command, stamp, events)
                 is_new = command.group not in self.groups
                 self._join((session, command.consumer), command, events)
                 return GroupCommandApplied(is_new)
@@ -588,39 +591,52 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
             group.consumers.append((consumer, _ConsumerState(body.node, body.client_id)))
         if group.is_untrusted and machine_id not in group.holders:
             group.holders += (machine_id,)
+        group.is_orphan = False
         group.patterns = body.patterns
         self._rebalance(body.group, events)
 
-    def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
-        """Delete a group that an untrusted client has named after the service that now joins it."""
+    def _make_way(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
+        """Delete and audit the untrusted client's group, if any, that must yield to a join."""
+        name = self._group_in_the_way(body)
+        if name is None:
+            return
+        details = f"from the service {self.groups[name].service}"
+        # Any consumers notice that the group has gone, and try to rejoin.
+        del self.groups[name]
+        del self.failures[name]
+        events.append(GroupChanged(name))
+        revision = pack_position(stamp.epoch, stamp.index)
+        record = AuditRecord(
+            body.time, body.service, body.node, "reclaim group", name, details, revision
+        )
+        self.audit.append(record)
+
+    def _group_in_the_way(self, body: JoinGroup) -> str | None:
         group = self.groups.get(body.group)
-        if group is None or not group.is_untrusted:
-            return
+        if group is None:
+            if len(self.groups) < limits.EVENT_GROUPS_MAX:
+                return None
+            if body.client_id:
+                # Don't delete anything for a join that will be rejected.
+                self._check_client_quota(body, registered_id(body.client_id))
+            # The order of the groups may differ between replicas, but their names don't.
+            return min((name for name, each in self.groups.items() if each.is_orphan), default=None)
+        if not group.is_untrusted or group.service == body.service:
+            return None
         if _is_named_after(body.group, group.service):
-            return
-        if _is_named_after(body.group, body.service):
-            self._drop(body.group, events)
-            revision = pack_position(stamp.epoch, stamp.index)
-            details = f"from the service {group.service}"
-            self.audit.append(
-                AuditRecord(
-                    body.time,
-                    body.service,
-                    body.node,
-                    "reclaim group",
-                    body.group,
-                    details,
-                    revision,
-                )
-            )
+            return None
+        if group.is_orphan or _is_named_after(body.group, body.service):
+            return body.group
+        return None
 
     def _check_client_quota(self, body: JoinGroup, machine_id: str) -> None:
         """Raise `LimitError` if an untrusted client may not create another group."""
         # The service counts too, because a client without a data directory is a new machine each
         # time that it starts.
         held = sum(
-            group.is_untrusted and (machine_id in group.holders or group.service == body.service)
+            machine_id in group.holders or group.service == body.service
             for group in self.groups.values()
+            if group.is_untrusted and not group.is_orphan
         )
         if held >= limits.CLIENT_GROUPS_MAX:
             raise LimitError(
@@ -745,21 +761,14 @@ class GroupMachine(TypedMachine[Command, GroupCommandApplied, _GroupSnapshot]):
         self.groups.pop(name, None)
         self.failures.pop(name, None)
 
-    def _drop(self, name: str, events: list[object]) -> None:
-        """Delete a group even if it has consumers, which then notice that they must rejoin."""
-        del self.groups[name]
-        del self.failures[name]
-        events.append(GroupChanged(name))
-
     def on_admission_changed(self, change: AdmissionChange) -> tuple[object, ...]:
-        """Delete the groups that only revoked machines hold. Cost: O(groups + holders)."""
+        """Make orphans of the groups that only revoked machines hold. Cost: O(groups + holders)."""
         events: list[object] = []
-        for name, group in list(self.groups.items()):
-            was_revoked = not change.revoked.isdisjoint(group.holders)
+        for name, group in self.groups.items():
             holders = tuple(each for each in group.holders if not each or each in change.admitted)
-            if was_revoked and not holders:
-                self._drop(name, events)
-            elif holders != group.holders:
+            if holders != group.holders:
+                was_revoked = not change.revoked.isdisjoint(group.holders)
+                group.is_orphan = was_revoked and not holders
                 group.holders = holders
                 events.append(GroupChanged(name))
         return tuple(events)

@@ -100,9 +100,11 @@ class DurableExpiry:
         return pack_entry(version_of(entry), expiry=ttl_ms, flags=0, value=value_of(entry))
 
     async def wait_decided(self, names: Sequence[bytes], deadline: float) -> None:
-        """Wait until `entry` can tell whether each of the keys has expired, or until `deadline`."""
-        while self._is_any_undecided(names) and self._clock.now() < deadline:
-            with self._clock.timeout_at(deadline):
+        """Wait until `entry` can tell whether each of the keys has expired, or `deadline` is near."""
+        # Give up early enough for the error from `entry` to reach a remote caller.
+        until = deadline - (deadline - self._clock.now()) / 4
+        while self._is_any_undecided(names) and self._clock.now() < until:
+            with self._clock.timeout_at(until):
                 await self._changed.wait()
 
     def _is_any_undecided(self, names: Sequence[bytes]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -123,7 +124,11 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         healed_at = cluster.now
 
         if role == "learner":  # Until it notices, its commands go straight to the leader.
-            await cluster.wait_until(lambda: bool(notices(cluster)), 5.0)
+            while not notices(cluster):
+                assert cluster.now - healed_at < 5.0
+                with suppress(microos.NoQuorumError):
+                    assert (await node.config.read_latest("price", timeout=0.1)).value == 10
+                await cluster.sleep(0.01)
         assert await node.config.set("after", 1, timeout=10.0) == 1
         assert (await node.config.read_latest("price")).value == 10
         assert not node.config.read("price").is_stale

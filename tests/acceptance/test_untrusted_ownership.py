@@ -182,7 +182,9 @@ def test_signing_users_up_grants_nothing_beyond_the_own_application_scopes(
     run_cluster(scenario, 2, settings=SETTINGS, services=lambda n: [Service("web")] * n, first=0)
 
 
+@pytest.mark.parametrize("needed", ["refunds", "returns"])
 def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
+    needed: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     handled: list[tuple[str, int]] = []
@@ -232,15 +234,24 @@ def test_a_client_holds_groups_within_limits_and_only_until_it_is_revoked(
             result = await submit(TaskMachine, AdvanceSchedule(name, None, spec, 0.0, 1e11))
             assert result.verdicts == (verdict,)
 
-        # A group outlives its creator while another machine may return to it.
-        machines = [registered_id(cluster[number].id) for number in (1, 2, 3)]
-        await cluster.stop(3)
+        # The replacement of revoked machines resumes where they stopped.
+        for number in (1, 2, 3):
+            await member.auth.cluster.revoke_member(registered_id(cluster[number].id))
+        await member.event.topic("order.placed").publish(3)
+        handled.clear()
+        await join_client(cluster, 4, "billing")
+        await cluster.sleep(5.0)
+        assert handled == [("billing", 3)]
+
+        # Other services can take the name of a revoked machine's group, or its room.
         assert await groups() == ["billing", "refunds"]
-        for machine, left in zip(machines, (["billing"], ["billing"], []), strict=True):
-            await member.auth.cluster.revoke_member(machine)
-            assert await groups() == left
+        monkeypatch.setattr(limits, "EVENT_GROUPS_MAX", 2)
+        wanted = JoinGroup(needed, 9, 0, member.name, ("**",), 0, "accounts")
+        joined = await member._kernel.log.execute(GroupMachine, wanted, timeout=5.0)
+        assert joined.has_created
+        assert await groups() == ["billing", needed]
 
     def services(number: int) -> list[Service]:
         return consumer("squatter" if number == 1 else "billing") if number else []
 
-    run_cluster(scenario, 4, settings=SETTINGS, services=services, first=0)
+    run_cluster(scenario, 5, settings=SETTINGS, services=services, first=0)

@@ -188,7 +188,7 @@ def test_a_key_is_not_served_while_its_expiry_cannot_be_written(fault: str) -> N
                 await blobs.put("filler", bytes(1_000_000), timeout=0.5)
         await cluster.sleep(5.0)
 
-        with pytest.raises(NoQuorumError):
+        with pytest.raises(NoQuorumError, match="disk"):
             await tokens(cluster[0]).get("reset")
         cluster.disk(0, **{fault: False})
         assert await time_left(cluster[0], "reset") is None

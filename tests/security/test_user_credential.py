@@ -163,6 +163,9 @@ def test_the_api_token_is_random_and_errors_hide_the_cluster_id(machine: Machine
     with machine.node() as other_cluster:
         assert other_cluster.http_token != token
     (machine.private("tmp") / "http-key").unlink()
+    with machine.node(data_dir=data_dir) as node:
+        assert node.http_token == token
+    (data_dir / "http-key").unlink()
 
     with machine.node(data_dir=data_dir) as node:
         assert node.statistics().cluster == cluster_id

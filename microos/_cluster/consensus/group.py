@@ -15,7 +15,7 @@ import trio
 
 from microos._base import limits
 from microos._base.clock import next_second
-from microos._base.types import Index, NodeId
+from microos._base.types import BootId, Index, NodeId
 from microos._cluster.calls.capacity import WeightedSemaphore
 from microos._cluster.calls.incoming import IncomingCall
 from microos._cluster.consensus.autopilot import AutopilotDriver
@@ -43,6 +43,10 @@ from microos.raft.diagnostics import (
     RaftDiagnostic,
 )
 from microos.raft.entry import Configuration
+from microos.raft.lineage import tenure_at
+
+RECHECK_DELAY = 0.05
+"""Seconds before a learner asks again for a read index that it couldn't use."""
 
 
 class MemberGroup:
@@ -148,8 +152,32 @@ class MemberGroup:
         """Request a read index, wait until it has been applied, and return it."""
         started = self._clock.now()
         index = await self._requests.barrier(deadline)
+        while not self._has_leaders_entry(index):
+            if self._clock.now() + RECHECK_DELAY >= deadline:
+                raise NoQuorumError(
+                    "the read could not be confirmed: this node's log differs from the leader's, "
+                    "as after a rollback of the voters' disks; retry in a few seconds"
+                )
+            await self._clock.sleep_until(self._clock.now() + RECHECK_DELAY)
+            index = await self._requests.barrier(deadline)
         self.freshness.confirm(started)
         return index
+
+    def _has_leaders_entry(self, index: Index) -> bool:
+        """Return whether this node's entry at a read index came from the leader's process.
+
+        If the voters' disks were rolled back, a learner has long applied any read index that their
+        leader returns, but in the abandoned history. Until it notices (`role.py`), it must not
+        serve reads. The result is also false for a moment if the leader has just changed.
+        """
+        if self._node not in self.machines.configuration.learners:
+            return True
+        tenure = tenure_at(self.machines.tenures, index)
+        if tenure is None or self.leads():
+            return True
+        if self.leader is None:
+            return False
+        return self._parts.transport.links.is_linked(self.leader, BootId(tenure.boot))
 
     async def wait_caught_up(self) -> None:
         """Wait until this node is in the Raft group and has applied all earlier commits.
