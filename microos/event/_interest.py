@@ -17,7 +17,8 @@ hears from one first and names it to the other, which then makes contact and wai
 
 A message therefore reaches every subscription that was entered before it was published, even if
 gossip hasn't yet told the two processes of each other. Processes that never use messages take no
-part, and two that only publish never meet unless one is an introducer.
+part, and two that only publish never meet unless one is an introducer. A peer that has been
+declared dead is named too, and is contacted as soon as it turns out to be alive.
 
 Both waits are bounded, and a peer that has used up the bound isn't waited for again until it
 responds. Only one update per peer is in flight. Later changes are merged behind it, so a frozen
@@ -129,6 +130,8 @@ class InterestAck(msgspec.Struct, frozen=True, array_like=True):
 
     status: InterestStatus
     introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    dead_introductions: Annotated[tuple[PeerId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """Further peers that have been declared dead, but may only be frozen or partitioned."""
 
 
 _decode_update: Decoder[InterestUpdate] = Decoder(InterestUpdate)
@@ -225,6 +228,13 @@ class _InterestPeer:
         """Whether our copy of its subscriptions has caught up at least once."""
         self.is_introducer = False
         self.has_introduced = False
+        self.dead_introductions: tuple[PeerId, ...] = ()
+        """The dead peers that it named last. Most never return, so we meet only those that do."""
+
+    def refresh(self) -> None:
+        """Send it an update even if nothing has changed. An introducer names its peers again."""
+        self.refresh_at = -inf
+        self.has_work.set()
 
 
 class _SubscriptionTable:
@@ -299,6 +309,8 @@ class SubscriptionDirectory:
         """Recent results of `receivers`. Any thread may read it, but must not change it."""
         self._table = _SubscriptionTable(self.cache)
         self._generation = 0
+        self._incarnation = 0
+        """This process's incarnation in the member table, when we last looked."""
         self._is_started = not kernel.settings.client
         """A client takes part only once it needs to, because many only enqueue tasks."""
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
@@ -459,13 +471,27 @@ class SubscriptionDirectory:
         self._members = {member.node_id: member for member in self._kernel.members.all()}
         for peer in list(self._peers.values()):
             self._review(peer)
+            self._meet_revived(peer.dead_introductions)
+        # A process raises its incarnation to refute its death. Others may have started to publish
+        # in the meantime, and its next subscription must wait for them too.
+        me = self._member(self._id)
+        if me is not None and me.incarnation != self._incarnation:
+            self._incarnation = me.incarnation
+            for peer in self._peers.values():
+                if peer.is_introducer:
+                    peer.refresh()
         for node_id in sorted(self._kernel.members.with_log())[:INTRODUCERS_MAX]:
             self._has_joined = True
             introducer = self._meet(PeerId(node_id, self._members[node_id].boot))
             if introducer is not None and not introducer.is_introducer:
                 introducer.is_introducer = True
-                introducer.refresh_at = -inf
-                introducer.has_work.set()
+                introducer.refresh()
+
+    def _meet_revived(self, ids: Iterable[PeerId]) -> None:
+        for id in ids:
+            member = self._member(id)
+            if member is not None and member.state <= MemberState.SUSPECT:
+                self._meet(id)
 
     def _member(self, id: PeerId) -> GossipMember | None:
         member = self._members.get(id.node_id)
@@ -513,8 +539,7 @@ class SubscriptionDirectory:
         if is_live != peer.is_live:
             peer.is_live = is_live
             peer.silent_since = self._clock.now()  # It deserves to be waited for again.
-            peer.refresh_at = -inf
-            peer.has_work.set()
+            peer.refresh()
             self._wake(self._waiting)
 
     def _forget(self, peer: _InterestPeer) -> None:
@@ -624,6 +649,8 @@ class SubscriptionDirectory:
             peer.has_introduced = True
             for id in ack.introductions:
                 self._meet(id)
+            peer.dead_introductions = ack.dead_introductions
+            self._meet_revived(peer.dead_introductions)
             self._wake([_FIRST_MESSAGE])
         self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
@@ -680,12 +707,12 @@ class SubscriptionDirectory:
             self._wake([_FIRST_MESSAGE])
         if not update.wants_introductions:
             return InterestAck(status)
-        introductions = tuple(
-            other.id
-            for other in self._peers.values()
-            if other.is_live and (update.is_subscriber or other.is_subscriber)
-        )
-        return InterestAck(status, introductions)
+        named = [
+            each for each in self._peers.values() if update.is_subscriber or each.is_subscriber
+        ]
+        live = tuple(each.id for each in named if each.is_live)
+        dead = tuple(each.id for each in named if not each.is_live)
+        return InterestAck(status, live, dead)
 
     def _start_over(self, peer: _InterestPeer, generation: int) -> None:
         """Discard whatever the sender of a first update has told us before."""
@@ -698,8 +725,7 @@ class SubscriptionDirectory:
         if peer.next_number:
             self._table.clear(peer.id)
             peer.next_number = 0
-            peer.refresh_at = -inf  # It may have forgotten our subscriptions too.
-            peer.has_work.set()
+            peer.refresh()  # It may have forgotten our subscriptions too.
 
 
 def _first_message_deadline(peer: _InterestPeer) -> float:

@@ -12,7 +12,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos import Node
+from microos import Node, Settings
 from microos._admin.operations.telemetry import tail_logs
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -28,6 +28,7 @@ from microos.event._interest import (
     SubscriptionsRejected,
     _SubscriptionBacklog,
 )
+from microos.gossip.members import MemberState
 from microos.log._recent import recent
 from microos.service import Service
 from tests.acceptance.test_admission import SETTINGS, form_cluster
@@ -45,6 +46,17 @@ def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
 async def opened(cluster: Cluster, number: int) -> Node:
     await cluster.machines[number].opened.wait()
     return cluster[number]
+
+
+async def ready_client(cluster: Cluster, number: int) -> Node:
+    start_client(cluster, number)
+    client = await opened(cluster, number)
+    await client.wait_ready()
+    return client
+
+
+def is_listed(node: Node, other: Node, state: MemberState) -> bool:
+    return any(m.node_id == other.id and m.state is state for m in node._kernel.members.all())
 
 
 async def check_delivery(cluster: Cluster, subscriber: Node, publisher: Node) -> None:
@@ -109,6 +121,51 @@ def test_nodes_that_have_just_joined_reach_each_other(seed: int) -> None:
         assert handled == ["first process", "second process"]
 
     run_cluster(scenario, 6, seed=seed, first=3, services=lambda number: [service] * (number == 5))
+
+
+@pytest.mark.parametrize("frozen_role", ["publisher", "subscriber"])
+@pytest.mark.parametrize("history", ["joined before", "joined meanwhile", "reaped"])
+def test_a_node_that_was_declared_dead_meets_those_that_started_meanwhile(
+    frozen_role: str, history: str
+) -> None:
+    async def use_messages(node: Node, *, as_publisher: bool) -> None:
+        if as_publisher:
+            await node.publish("first", 1)
+        else:
+            async with node.subscribe("first"):
+                pass
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        member = cluster[0]
+        frozen = await ready_client(cluster, 1)
+        if history != "joined meanwhile":
+            await ready_client(cluster, 2)
+        await use_messages(frozen, as_publisher=frozen_role == "publisher")
+        cluster.pause(1, 20.0)
+        await cluster.sleep(19.0)
+        assert is_listed(member, frozen, MemberState.DEAD) == (history != "reaped")
+        if history == "joined meanwhile":
+            await ready_client(cluster, 2)
+        other = cluster[2]
+
+        started = cluster.now
+        await use_messages(other, as_publisher=frozen_role != "publisher")
+        assert cluster.now - started < 0.5  # Nobody waits for a dead node.
+
+        while not is_listed(other, frozen, MemberState.ALIVE):
+            await cluster.sleep(0.0005)
+        if history == "reaped":
+            await cluster.sleep(0.1)  # Nobody remembers it, so it has to introduce itself again.
+        if frozen_role == "publisher":
+            await check_delivery(cluster, other, frozen)
+        else:
+            await check_delivery(cluster, frozen, other)
+
+    settings = Settings()
+    if history == "reaped":
+        settings = settings.replace(gossip={"reconnect_timeout": 5.0})
+    run_cluster(scenario, 3, first=1, seeds=1, settings=settings)
 
 
 def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
