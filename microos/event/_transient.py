@@ -3,6 +3,9 @@
     publish ─▶ matching subscriptions (`_interest.py`) ─▶ per-node outbox ─▶ call ─▶ handlers
                one per group, chosen at random
 
+A message travels to each node once, in an envelope that names all its subscriptions there. The node
+accepts or rejects it for each of them separately, so that each group can fail over on its own.
+
 Batching works like Nagle's algorithm. A message is sent immediately if the destination node has
 acknowledged all earlier messages. Otherwise, the message is buffered and sent in the next batch.
 
@@ -21,8 +24,8 @@ subscription receive no messages.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Annotated, Any, Generic, NamedTuple, Self, TypeVar
@@ -83,7 +86,13 @@ IN_FLIGHT_MAX = 512
 
 BATCH_SIZE = 128
 BATCH_BYTES = 64 * limits.KIB
-"""A batch that reaches either limit is sent without waiting for the previous acknowledgment."""
+"""A batch that reaches either limit is sent without waiting for the previous acknowledgment.
+
+`BATCH_SIZE` counts *deliveries*: a message counts once for each subscription that it is for.
+"""
+
+RECIPIENTS_MAX = 16_384
+"""The number of subscriptions that one envelope may name, which bounds the work for a batch."""
 
 YIELD_EVERY = 64
 """The number of messages after which a publisher yields to the application's other tasks."""
@@ -97,7 +106,7 @@ it responds again.
 
 
 class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
-    """A message addressed to one subscription."""
+    """A message addressed to subscriptions on one node."""
 
     topic: str
     subscription: str
@@ -107,6 +116,11 @@ class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
     """The publisher's span context (see `rpc/messages.py`), or empty outside a trace."""
     client_id: str = ""
     """The sender, if a member has authorized the message: an untrusted client, or that member."""
+    more_subscriptions: Annotated[tuple[str, ...], msgspec.Meta(max_length=RECIPIENTS_MAX)] = ()
+    """The node's other subscriptions that get the same message."""
+
+    def subscriptions(self) -> tuple[str, ...]:
+        return (self.subscription, *self.more_subscriptions)
 
 
 class Message(msgspec.Struct, Generic[T], frozen=True):
@@ -151,18 +165,20 @@ class MessageSubscriber(NamedTuple):
     """The topics on which the handler accepts transient messages."""
 
 
-_Waiting = tuple[MessageEnvelope, Sequence[SubscriptionTarget]]
-"""A queued message, paired with the other subscribers in the group to fail over to."""
+_Fallbacks = Sequence[SubscriptionTarget]
+"""The other subscribers in a group, to which a delivery can fail over."""
 
-NO_TARGETS: Sequence[SubscriptionTarget] = ()
+NO_FALLBACKS: _Fallbacks = ()
 
 
 class _MessageOutbox(msgspec.Struct, eq=False):
     """The unacknowledged messages for one node."""
 
     node_id: NodeId
-    waiting: list[_Waiting] = []
+    waiting: list[MessageEnvelope] = []
     """The messages that haven't been sent yet."""
+    fallbacks: list[_Fallbacks] = []
+    """One item for each delivery of the unsent messages, in order."""
     size: int = 0
     """The size of the unsent messages in bytes."""
     count: int = 0
@@ -177,7 +193,7 @@ _Batch = Annotated[list[MessageEnvelope], msgspec.Meta(max_length=IN_FLIGHT_MAX)
 _decode: Decoder[list[MessageEnvelope]] = Decoder(_Batch)
 _decode_relayed: Decoder[tuple[NodeId, list[MessageEnvelope]]] = Decoder(tuple[NodeId, _Batch])
 _decode_rejected: Decoder[list[int]] = Decoder(list[int])
-"""Decodes the indexes of a batch's rejected messages. `~index` marks an unreadable message."""
+"""Decodes the indexes of a batch's rejected deliveries. `~index` marks an unreadable one."""
 _decode_subscription: Decoder[Subscription] = Decoder(Subscription)
 _array_1, _array_2 = b"\x91", b"\x92"
 """The MessagePack headers of arrays with one and two elements."""
@@ -267,8 +283,7 @@ class MessageBus:
     ) -> Awaitable[None]:
         """Send a message, and return an awaitable that applies backpressure."""
         full: Sequence[_MessageOutbox] = ()
-        for targets in receivers:
-            outbox = self._send(topic, value, targets, span)
+        for outbox in self._send(topic, value, receivers, span):
             if outbox.count >= IN_FLIGHT_MAX:
                 full = (*full, outbox)
         self._published += 1
@@ -299,12 +314,14 @@ class MessageBus:
         self._early_events.clear()
 
     def _forward(self, topic: str, value: bytes, span: bytes, client_id: str) -> None:
+        receivers = []
         for targets in self._directory.receivers(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
             if available:
-                self._send(topic, msgspec.Raw(value), available, span, client_id)
+                receivers.append(available)
             else:
                 self._kernel.runtime.counters["messages.lost"] += 1
+        self._send(topic, msgspec.Raw(value), receivers, span, client_id)
 
     def may_have_subscribers(self, topic: str) -> bool:
         """Return False if `forward_event` is known to be pointless. Thread-safe."""
@@ -319,32 +336,64 @@ class MessageBus:
         self,
         topic: str,
         value: msgspec.Raw,
-        targets: Sequence[SubscriptionTarget],
+        receivers: Sequence[Sequence[SubscriptionTarget]],
         span: bytes,
         client_id: str = "",
+    ) -> Sequence[_MessageOutbox]:
+        """Send a message to one target of each receiver, and return the outboxes that it used."""
+        if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
+            target, others = self._choose(receivers[0])
+            envelope = MessageEnvelope(topic, target.name, value, span, client_id)
+            return (self._enqueue(target.node_id, envelope, (others,)),)
+        by_node: defaultdict[NodeId, dict[str, _Fallbacks]] = defaultdict(dict)
+        for targets in receivers:
+            target, others = self._choose(targets)
+            by_node[target.node_id][target.name] = others
+        outboxes = []
+        for node_id, deliveries in by_node.items():
+            names = tuple(deliveries)
+            fallbacks = tuple(deliveries.values())
+            for start in range(0, len(names), RECIPIENTS_MAX):
+                end = start + RECIPIENTS_MAX
+                more = names[start + 1 : end]
+                envelope = MessageEnvelope(topic, names[start], value, span, client_id, more)
+                outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
+        return outboxes
+
+    def _choose(
+        self, targets: Sequence[SubscriptionTarget]
+    ) -> tuple[SubscriptionTarget, _Fallbacks]:
+        """Return a random member of a group, and the remaining members."""
+        if len(targets) == 1:
+            return targets[0], NO_FALLBACKS
+        target = self._random.choice([t for t in targets if t.is_usable] or targets)
+        return target, [t for t in targets if t is not target]
+
+    def _enqueue(
+        self, node_id: NodeId, envelope: MessageEnvelope, fallbacks: Sequence[_Fallbacks]
     ) -> _MessageOutbox:
-        """Send a message to one of `targets`, and return the outbox of the chosen node."""
-        target, others = targets[0], NO_TARGETS
-        if len(targets) > 1:
-            target = self._random.choice([t for t in targets if t.is_usable] or targets)
-            others = [t for t in targets if t is not target]
-        outbox = self._outboxes.get(target.node_id)
+        outbox = self._outboxes.get(node_id)
         if outbox is None:
-            outbox = self._outboxes[target.node_id] = _MessageOutbox(target.node_id)
-        outbox.waiting.append((MessageEnvelope(topic, target.name, value, span, client_id), others))
+            outbox = self._outboxes[node_id] = _MessageOutbox(node_id)
+        outbox.waiting.append(envelope)
+        outbox.fallbacks += fallbacks
         outbox.count += 1
-        outbox.size += len(value)
-        if not outbox.calls or len(outbox.waiting) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
+        outbox.size += len(envelope.value)
+        if not outbox.calls or len(outbox.fallbacks) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
             self._flush(outbox)
         return outbox
 
     def _flush(self, outbox: _MessageOutbox) -> None:
         """Send an outbox's unsent messages in a single call."""
-        batch, outbox.waiting, outbox.size = outbox.waiting, [], 0
+        envelopes = outbox.waiting
+        done = partial(self._on_response, outbox, envelopes, outbox.fallbacks)
+        outbox.waiting = []
+        outbox.fallbacks = []
+        outbox.size = 0
         outbox.calls += 1
-        kernel, node_id = self._kernel, outbox.node_id
-        envelopes, deadline = [envelope for envelope, _ in batch], self._clock.now() + TIMEOUT
-        done = partial(self._on_response, outbox, batch)
+        kernel = self._kernel
+        node_id = outbox.node_id
+        deadline = self._clock.now() + TIMEOUT
         if outbox.calls > limits.RPC_CALLS_MAX:
             # A slow node no longer holds publishers back, so nothing else bounds its backlog.
             done(UnavailableError("the node has too many unacknowledged messages"))
@@ -361,7 +410,7 @@ class MessageBus:
 
             async def deliver() -> None:
                 try:
-                    rejected = await self._deliver(node_id, dict(enumerate(envelopes)), deadline)
+                    rejected = await self._deliver(node_id, _by_index(envelopes), deadline)
                 except MicroosError as error:
                     done(error)
                 else:
@@ -372,8 +421,9 @@ class MessageBus:
     async def _relay(self, call: IncomingCall) -> bytes:
         """Deliver the messages that an untrusted client is allowed to publish."""
         node_id, envelopes = _decode_relayed(call.body)
+        _check_recipients(envelopes)
         allowed = {}
-        for index, envelope in enumerate(envelopes):
+        for index, envelope in _by_index(envelopes).items():
             try:
                 require_publishable(self.access, envelope.topic)
             except UnauthorizedError:
@@ -391,26 +441,38 @@ class MessageBus:
     async def _deliver(
         self, node_id: NodeId, envelopes: Mapping[int, MessageEnvelope], deadline: float
     ) -> list[int]:
-        """Send a node the messages that it may read. See `_decode_rejected` for the result."""
+        """Send a node the messages that it may read. See `_decode_rejected` for the result.
+
+        Args:
+            envelopes: The messages, each under the index of its first delivery.
+        """
         readable = envelopes
         if is_untrusted(node_id):
             with on_behalf_of(await self._kernel.gateway.identify(node_id, deadline)):
                 readable = {n: e for n, e in envelopes.items() if may_read(self.access, e.topic)}
-        rejected = [~index for index in envelopes if index not in readable]
+        unreadable = {n: e for n, e in envelopes.items() if n not in readable}
+        rejected = [~index for index in _delivery_indexes(unreadable)]
         if readable:
             body = encode(list(readable.values()))
             reply = await self._kernel.calls.attempt(node_id, ENDPOINT, body, deadline)
             declined = {*_decode_rejected(reply.body)} if reply.body else ()
-            rejected += [index for n, index in enumerate(readable) if n in declined]
+            rejected += [
+                index for n, index in enumerate(_delivery_indexes(readable)) if n in declined
+            ]
         return rejected
 
     def _on_response(
-        self, outbox: _MessageOutbox, batch: Sequence[_Waiting], outcome: Outcome | list[int]
+        self,
+        outbox: _MessageOutbox,
+        envelopes: Sequence[MessageEnvelope],
+        fallbacks: Sequence[_Fallbacks],
+        outcome: Outcome | list[int],
     ) -> None:
         """Process an acknowledgment, resending rejected messages to other group members."""
         outbox.calls -= 1
-        outbox.count -= len(batch)
-        failed: Iterable[_Waiting] = ()
+        outbox.count -= len(envelopes)
+        batch = range(len(fallbacks))
+        failed: Collection[int] = ()
         if not isinstance(outcome, MicroosError):
             outbox.is_slow = False
             try:
@@ -418,29 +480,40 @@ class MessageBus:
                     outcome = _decode_rejected(outcome.body) if outcome.body else []
                 if rejected := {*outcome}:
                     # A message that its only subscriber may not read doesn't count as lost.
-                    failed = [
-                        (envelope, others)
-                        for n, (envelope, others) in enumerate(batch)
-                        if n in rejected or (others and ~n in rejected)
-                    ]
+                    failed = {
+                        n for n in batch if n in rejected or (fallbacks[n] and ~n in rejected)
+                    }
             except RemoteProtocolError:
                 self._kernel.runtime.counters["messages.lost"] += len(batch)
         elif isinstance(outcome, UnavailableError):
             failed = batch
         else:
             self._kernel.runtime.counters["messages.lost"] += len(batch)
-        for envelope, others in failed:
-            if others:
-                self._send(
-                    envelope.topic, envelope.value, others, envelope.span, envelope.client_id
-                )
-            else:
-                self._kernel.runtime.counters["messages.lost"] += 1
+        if failed:
+            self._fail_over(envelopes, fallbacks, failed)
         if outbox.waiting:
             self._flush(outbox)
         elif not outbox.count:
             self._outboxes.pop(outbox.node_id, None)
         self._confirmed.unpark_all()
+
+    def _fail_over(
+        self,
+        envelopes: Sequence[MessageEnvelope],
+        fallbacks: Sequence[_Fallbacks],
+        failed: Collection[int],
+    ) -> None:
+        """Send the failed deliveries of a batch to other members of their groups, if any."""
+        for first, envelope in _by_index(envelopes).items():
+            receivers = []
+            for index in range(first, first + len(envelope.subscriptions())):
+                if index not in failed:
+                    continue
+                if fallbacks[index]:
+                    receivers.append(fallbacks[index])
+                else:
+                    self._kernel.runtime.counters["messages.lost"] += 1
+            self._send(envelope.topic, envelope.value, receivers, envelope.span, envelope.client_id)
 
     async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
         """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
@@ -456,10 +529,14 @@ class MessageBus:
     # Receiving.
 
     def _receive(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
-        """Acknowledge a batch on arrival, responding with the indexes of rejected messages."""
-        rejected = [
-            n for n, envelope in enumerate(_decode(body)) if not self._accept(envelope, sender)
-        ]
+        """Acknowledge a batch on arrival, responding with the indexes of rejected deliveries."""
+        deliveries = []
+        for envelope in _decode(body):
+            if envelope.more_subscriptions:
+                deliveries += _one_per_subscription(envelope)
+            else:
+                deliveries.append(envelope)
+        rejected = [n for n, each in enumerate(deliveries) if not self._accept(each, sender)]
         return encode(rejected) if rejected else b""
 
     def _accept(self, envelope: MessageEnvelope, sender: NodeId) -> bool:
@@ -615,6 +692,39 @@ class MessageBus:
             if name not in self._declared:
                 self._directory.add(subscription)
                 self._declared[name] = subscription
+
+
+def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope]:
+    """Return the messages of a batch, each under the index of its first delivery."""
+    indexed = {}
+    index = 0
+    for envelope in envelopes:
+        indexed[index] = envelope
+        index += len(envelope.subscriptions())
+    return indexed
+
+
+def _delivery_indexes(envelopes: Mapping[int, MessageEnvelope]) -> Iterator[int]:
+    for first, envelope in envelopes.items():
+        yield from range(first, first + len(envelope.subscriptions()))
+
+
+def _one_per_subscription(envelope: MessageEnvelope) -> list[MessageEnvelope]:
+    """Return an envelope for each delivery. They share the value."""
+    # A decoded value refers to the whole batch, so a queued one would keep all the names alive.
+    value = envelope.value.copy()
+    return [
+        MessageEnvelope(envelope.topic, name, value, envelope.span, envelope.client_id)
+        for name in envelope.subscriptions()
+    ]
+
+
+def _check_recipients(envelopes: Sequence[MessageEnvelope]) -> None:
+    """Refuse an untrusted client's batch if it would cause more work than an honest one can."""
+    recipients = [envelope.subscriptions() for envelope in envelopes]
+    is_too_large = sum(map(len, recipients)) > BATCH_SIZE + RECIPIENTS_MAX
+    if is_too_large or any(len(set(names)) < len(names) for names in recipients):
+        raise RemoteProtocolError("a batch of messages names too many subscriptions, or one twice")
 
 
 class _MessageInbox:

@@ -10,14 +10,16 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec import Raw
 from msgspec.structs import replace
 
 from microos import Node, Settings
 from microos._admin.operations.telemetry import tail_logs
 from microos._base import limits
 from microos._base.callbacks import do_nothing
+from microos._base.codec import encode
 from microos.discovery import Subscription
-from microos.errors import LimitError
+from microos.errors import LimitError, MicroosError
 from microos.event._interest import (
     REFRESH_INTERVAL,
     UPDATE_SIZE,
@@ -28,6 +30,7 @@ from microos.event._interest import (
     SubscriptionsRejected,
     _SubscriptionBacklog,
 )
+from microos.event._transient import RECIPIENTS_MAX, RELAY_ENDPOINT, MessageEnvelope
 from microos.gossip.members import MemberState
 from microos.log._recent import recent
 from microos.service import Service
@@ -206,6 +209,82 @@ def test_ten_thousand_subscriptions_churn_while_a_publisher_is_frozen() -> None:
                 assert (await anext(sockets[number])).value == number
 
     run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize(("publisher", "subscriber"), [(0, 1), (1, 0), (1, 2)])
+def test_a_message_travels_once_to_a_node_however_many_subscriptions_it_has(
+    publisher: int, subscriber: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "RPC_CALLS_MAX", 16)
+    payload = bytes(64 * limits.KIB)
+
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        await join_client(cluster, 2)
+        groups = [""] * 20 + [f"user{number}" for number in range(20)]
+        readers = [cluster[subscriber].subscribe("room", group=group) for group in groups]
+        async with AsyncExitStack() as stack:
+            for reader in readers:
+                await stack.enter_async_context(reader)
+            packets = cluster.capture()
+
+            for _ in range(3):
+                assert await cluster[publisher].publish("room", payload) == len(readers)
+            await cluster.sleep(1.0)
+
+            assert cluster[publisher]._kernel.runtime.counters["messages.lost"] == 0
+            assert sum(len(packet.data) for packet in packets) < 7 * len(payload)
+            for reader in readers * 3:
+                assert (await anext(reader)).value == payload
+
+    run_cluster(scenario, 3, first=0, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("publisher", [0, 1])
+def test_only_the_groups_that_reject_a_shared_message_fail_over(publisher: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        await join_client(cluster, 2)
+        node = cluster[2]
+        async with AsyncExitStack() as stack:
+            staying = []
+            leaving = []
+            for group in map(str, range(10)):
+                staying.append(await stack.enter_async_context(node.subscribe("a", group=group)))
+                leaving.append(await stack.enter_async_context(node.subscribe("a", group=group)))
+            await check_delivery(cluster, node, cluster[publisher])
+
+            # The publisher sends several messages in one batch before it learns of this.
+            for reader in leaving:
+                await reader.aclose()
+            for number in range(5):
+                assert await cluster[publisher].publish("a", number) == len(staying)
+            await cluster.sleep(1.0)
+
+        for reader in staying:
+            assert sorted([message.value async for message in reader]) == [0, 1, 2, 3, 4]
+
+    run_cluster(scenario, 3, first=0, settings=SETTINGS)
+
+
+def test_an_untrusted_client_cannot_multiply_a_message() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await join_client(cluster, 1)
+        member, client = cluster.nodes
+        value = Raw(encode(7))
+        repeated = MessageEnvelope("a", "x", value, more_subscriptions=("y", "x"))
+        names = tuple(map(str, range(RECIPIENTS_MAX - 1)))
+        largest = MessageEnvelope("a", "x", value, more_subscriptions=names)
+        for envelopes in ([repeated], [largest, largest]):
+            body = encode((member.id, envelopes))
+            deadline = client._kernel.runtime.clock.now() + 5.0
+            with pytest.raises(MicroosError, match="names too many subscriptions, or one twice"):
+                await client._kernel.calls.attempt(member.id, RELAY_ENDPOINT, body, deadline)
+
+    run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
 
 def test_cancelling_the_wait_ends_the_subscription() -> None:
