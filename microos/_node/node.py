@@ -613,7 +613,8 @@ class Node(Handle):
         Entering the block waits until every live publisher knows of the subscription, so a message
         that any node publishes afterward is sent to it. If a publisher doesn't respond within two
         seconds, the block is entered anyway, and later subscriptions don't wait for that publisher
-        until it responds again. Cancelling the wait ends the subscription.
+        until it responds again. The wait never exceeds ten seconds, and cancelling it ends the
+        subscription.
 
         Args:
             patterns: Topic patterns, in which `*` matches one segment and `**` matches any number

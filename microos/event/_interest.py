@@ -20,8 +20,8 @@ gossip hasn't yet told the two processes of each other. Processes that never use
 part, and two that only publish never meet unless one is an introducer. A peer that has been
 declared dead is named too, and is contacted as soon as it turns out to be alive.
 
-Both waits are bounded, and a peer that has used up the bound isn't waited for again until it
-responds. Only one update per peer is in flight. Later changes are merged behind it, so a frozen
+Both waits are bounded, and a peer that has been silent for too long isn't waited for again until
+it responds. Only one update per peer is in flight. Later changes are merged behind it, so a frozen
 peer's backlog is at most the current subscriptions plus those that it was told about earlier.
 
 Redis confirms `SUBSCRIBE` once its one server knows. NATS servers send each other the same kind of
@@ -30,7 +30,7 @@ has reached the whole cluster (nats-server#1142).
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
 from math import inf
@@ -57,7 +57,13 @@ from microos.gossip.members import MEMBERS_MAX, GossipMember, MemberState
 ENDPOINT = "microos.subscriptions"
 
 WAIT_MAX = 2.0
-"""Seconds for which a new subscription, or a process's first message, waits for other nodes."""
+"""Seconds for which a new subscription, or a process's first message, waits for a silent peer."""
+
+SILENCE_STEPS = 20
+"""The number of steps in which a peer's silence is counted up to `WAIT_MAX`."""
+
+ENTRY_MAX = 10.0
+"""Seconds for which a new subscription waits in all, while its peers work through a backlog."""
 
 TIMEOUT = 5.0
 """Seconds after which an unacknowledged update is sent again."""
@@ -77,9 +83,6 @@ UNLISTED_MAX = 2 * REFRESH_INTERVAL
 """Seconds of silence after which a peer that the member table has never listed is forgotten."""
 
 INTRODUCERS_MAX = 16
-
-_FIRST_MESSAGE = ""
-"""Stands in for a subscription's name when it is a publisher that waits."""
 
 UPDATE_SIZE = 1024
 """The maximum number of removals in an update, and of added segments before the last addition."""
@@ -216,8 +219,8 @@ class _InterestPeer:
         self.backlog = backlog
         self.has_work = trio.Event()
         self.refresh_at = -inf
-        self.silent_since = inf
-        """When the update that it hasn't acknowledged was first sent."""
+        self.silence = 0
+        """The steps for which subscriptions have waited for it since its last acknowledgment."""
         self.is_full = False
 
         # What it tells us.
@@ -230,6 +233,15 @@ class _InterestPeer:
         self.has_introduced = False
         self.dead_introductions: tuple[PeerId, ...] = ()
         """The dead peers that it named last. Most never return, so we meet only those that do."""
+
+    def delays(self, name: str) -> bool:
+        """Return whether a new subscription has to wait for this peer."""
+        return self.is_live and self.silence < SILENCE_STEPS and self.backlog.holds(name)
+
+    def delays_first_message(self) -> bool:
+        """Return whether this peer has yet to tell us of subscriptions or subscribers."""
+        owes_introductions = self.is_introducer and not self.has_introduced
+        return self.is_live and (owes_introductions or not self.is_complete)
 
     def refresh(self) -> None:
         """Send it an update even if nothing has changed. An introducer names its peers again."""
@@ -315,10 +327,14 @@ class SubscriptionDirectory:
         """A client takes part only once it needs to, because many only enqueue tasks."""
         self._waiting: dict[str, trio.lowlevel.ParkingLot] = {}
         """The tasks that wait for peers, by subscription, so an acknowledgment wakes no others."""
+        self._is_counting_silence = False
+        self._first_messages = trio.lowlevel.ParkingLot()
+        """The tasks in `wait_informed`."""
         self._is_subscriber = False
         self._is_informed = False
         self._has_joined = False
-        self._join_deadline: float | None = None
+        self._join_deadline = inf
+        self._join_lock = trio.Lock()
         kernel.members.on_change(self._on_members_changed)
         kernel.calls.serve_inline(ENDPOINT, self._receive)
         if not kernel.local.is_untrusted:
@@ -362,14 +378,17 @@ class SubscriptionDirectory:
         for peer in self._peers.values():
             peer.backlog.remove(name)
             peer.has_work.set()
+        self._wake([name])  # No acknowledgment will come if it was never sent.
 
     async def wait_known(self, name: str) -> None:
-        """Wait up to `WAIT_MAX` until the live peers know a subscription of this process."""
-
-        def wait_until(peer: _InterestPeer) -> float:
-            return peer.silent_since + WAIT_MAX if peer.backlog.holds(name) else -inf
-
-        await self._wait_for_peers(name, wait_until)
+        """Wait until each live peer knows a subscription of this process, or has fallen silent."""
+        with self._clock.timeout_at(self._clock.now() + ENTRY_MAX):
+            await self._wait_joined()
+            # Look again after each round, because an introducer may have named further peers.
+            while awaited := [peer for peer in self._peers.values() if peer.delays(name)]:
+                for peer in awaited:
+                    while peer.delays(name):
+                        await self._park(name)
         if any(peer.is_live and peer.backlog.holds(name) for peer in self._peers.values()):
             self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
 
@@ -382,12 +401,18 @@ class SubscriptionDirectory:
         """
         if not self._is_informed:
             self._start()
-            self._is_informed = self._is_joined() and not self._awaited(_first_message_deadline)
+            self._is_informed = self._is_joined() and not self._awaited_by_first_message()
         return self._is_informed
 
     async def wait_informed(self) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
-        await self._wait_for_peers(_FIRST_MESSAGE, _first_message_deadline)
+        with self._clock.timeout_at(self._clock.now() + WAIT_MAX):
+            await self._wait_joined()
+            while awaited := self._awaited_by_first_message():
+                for peer in awaited:
+                    with self._clock.timeout_at(peer.met_at + WAIT_MAX):
+                        while peer.delays_first_message():
+                            await self._first_messages.park()
 
     def receivers(self, topic: str) -> Receivers:
         """Return the subscriptions of live processes that match a topic."""
@@ -422,27 +447,24 @@ class SubscriptionDirectory:
 
     # Waiting.
 
-    async def _wait_for_peers(
-        self, name: str, wait_until: Callable[[_InterestPeer], float]
-    ) -> None:
-        """Wait until no live peer's `wait_until` lies in the future, or for `WAIT_MAX`."""
-        deadline = self._clock.now() + WAIT_MAX
-        if self._join_deadline is None:
-            self._join_deadline = deadline  # A node that can't find its cluster waits only once.
-        with self._clock.timeout_at(deadline):
-            while not self._is_joined() and self._clock.now() < self._join_deadline:
-                await self._clock.sleep_until(self._clock.now() + JOIN_POLL_INTERVAL)
-            # Look again after each round, because an introducer may have named further peers.
-            while awaited := self._awaited(wait_until):
-                for peer in awaited:
-                    while peer.is_live and self._clock.now() < wait_until(peer):
-                        await self._park(name, wait_until(peer))
+    async def _wait_joined(self) -> None:
+        """Wait for this node to find its cluster. A node that can't find it waits only once."""
+        self._join_deadline = min(self._join_deadline, self._clock.now() + WAIT_MAX)
+        if self._is_joining():
+            async with self._join_lock:  # Thousands of subscriptions may wait, but only one polls.
+                while self._is_joining():
+                    await self._clock.sleep_until(self._clock.now() + JOIN_POLL_INTERVAL)
 
-    async def _park(self, name: str, until: float) -> None:
+    def _is_joining(self) -> bool:
+        return not self._is_joined() and self._clock.now() < self._join_deadline
+
+    async def _park(self, name: str) -> None:
         waiting = self._waiting.setdefault(name, trio.lowlevel.ParkingLot())
+        if not self._is_counting_silence:
+            self._is_counting_silence = True
+            self._kernel.tasks.spawn(self._count_silence)
         try:
-            with self._clock.timeout_at(until):
-                await waiting.park()
+            await waiting.park()
         finally:
             # Of several tasks that were woken together, another may already have parked again.
             if not waiting and self._waiting.get(name) is waiting:
@@ -453,9 +475,33 @@ class SubscriptionDirectory:
             if name in self._waiting:
                 self._waiting[name].unpark_all()
 
-    def _awaited(self, wait_until: Callable[[_InterestPeer], float]) -> list[_InterestPeer]:
+    def _wake_all(self) -> None:
+        self._wake(self._waiting)
+        self._first_messages.unpark_all()
+
+    async def _count_silence(self) -> None:
+        """Release the waiting subscriptions from each peer that is silent for `WAIT_MAX`.
+
+        Counting steps, rather than comparing times, keeps this process's own delays from being held
+        against a peer. When thousands of WebSockets reconnect at once, the event loop can be busy
+        for seconds while the acknowledgment lies unread, and that counts as a single step.
+        """
+        while self._waiting:
+            await self._clock.sleep_until(self._clock.now() + WAIT_MAX / SILENCE_STEPS)
+            for peer in self._peers.values():
+                if peer.is_live and (peer.backlog.added or peer.backlog.in_flight):
+                    peer.silence += 1
+                    if peer.silence == SILENCE_STEPS:
+                        self._wake(self._waiting)
+        self._is_counting_silence = False
+
+    def _awaited_by_first_message(self) -> list[_InterestPeer]:
         now = self._clock.now()
-        return [peer for peer in self._peers.values() if peer.is_live and now < wait_until(peer)]
+        return [
+            peer
+            for peer in self._peers.values()
+            if peer.delays_first_message() and now < peer.met_at + WAIT_MAX
+        ]
 
     def _is_joined(self) -> bool:
         """Return whether this node knows an introducer, or is the only one."""
@@ -538,9 +584,9 @@ class SubscriptionDirectory:
         is_live = member.state is not MemberState.DEAD
         if is_live != peer.is_live:
             peer.is_live = is_live
-            peer.silent_since = self._clock.now()  # It deserves to be waited for again.
+            peer.silence = 0  # It deserves to be waited for again.
             peer.refresh()
-            self._wake(self._waiting)
+            self._wake_all()
 
     def _forget(self, peer: _InterestPeer) -> None:
         if peer.is_forgotten:
@@ -550,7 +596,7 @@ class SubscriptionDirectory:
         peer.is_forgotten = True
         peer.is_live = False
         peer.has_work.set()
-        self._wake(self._waiting)
+        self._wake_all()
 
     # Sending updates.
 
@@ -591,7 +637,6 @@ class SubscriptionDirectory:
     async def _deliver(self, peer: _InterestPeer, update: InterestUpdate) -> None:
         """Send an update until the peer acknowledges it or is forgotten."""
         body = encode(update)
-        peer.silent_since = self._clock.now()
         failures = 0
         while not peer.is_forgotten:
             if not peer.is_live:
@@ -630,7 +675,7 @@ class SubscriptionDirectory:
             self._forget(peer)
             return
         peer.heard_at = self._clock.now()
-        peer.silent_since = inf
+        peer.silence = 0
         if ack.status is InterestStatus.START_OVER:
             peer.backlog = self._new_backlog()
             peer.refresh_at = -inf
@@ -651,7 +696,7 @@ class SubscriptionDirectory:
                 self._meet(id)
             peer.dead_introductions = ack.dead_introductions
             self._meet_revived(peer.dead_introductions)
-            self._wake([_FIRST_MESSAGE])
+            self._first_messages.unpark_all()
         self._wake(peer.backlog.in_flight)
         peer.backlog.in_flight = ()
         peer.backlog.number += 1
@@ -704,7 +749,7 @@ class SubscriptionDirectory:
                     status = InterestStatus.FULL
             peer.is_subscriber = update.is_subscriber
             peer.is_complete |= update.is_complete
-            self._wake([_FIRST_MESSAGE])
+            self._first_messages.unpark_all()
         if not update.wants_introductions:
             return InterestAck(status)
         named = [
@@ -726,14 +771,6 @@ class SubscriptionDirectory:
             self._table.clear(peer.id)
             peer.next_number = 0
             peer.refresh()  # It may have forgotten our subscriptions too.
-
-
-def _first_message_deadline(peer: _InterestPeer) -> float:
-    """Return the time until which a process's first message waits for a peer."""
-    owes_introductions = peer.is_introducer and not peer.has_introduced
-    if owes_introductions or not peer.is_complete:
-        return peer.met_at + WAIT_MAX
-    return -inf
 
 
 def _size_of(subscription: Subscription) -> int:

@@ -764,8 +764,8 @@ class MessageReader(ClosableIterator[Message[T]]):
     """An async iterator over transient messages, as returned by `Node.subscribe`.
 
     Use it as an async context manager, so that the subscription starts when you enter the block and
-    ends when you exit the block. Entering waits up to two seconds until the live publishers know of
-    the subscription. Messages that arrived before the reader was closed can still be read
+    ends when you exit the block. Entering waits, for a bounded time, until the live publishers know
+    of the subscription. Messages that arrived before the reader was closed can still be read
     afterward.
 
     The reader buffers up to 1,024 messages or 16 MiB, and rejects new messages while the buffer is

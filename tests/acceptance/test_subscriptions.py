@@ -21,6 +21,7 @@ from microos._base.codec import encode
 from microos.discovery import Subscription
 from microos.errors import LimitError, MicroosError
 from microos.event._interest import (
+    ENTRY_MAX,
     REFRESH_INTERVAL,
     UPDATE_SIZE,
     WAIT_MAX,
@@ -60,6 +61,10 @@ async def ready_client(cluster: Cluster, number: int) -> Node:
 
 def is_listed(node: Node, other: Node, state: MemberState) -> bool:
     return any(m.node_id == other.id and m.state is state for m in node._kernel.members.all())
+
+
+def unconfirmed(node: Node) -> int:
+    return node._kernel.runtime.counters["subscriptions.unconfirmed"]
 
 
 async def check_delivery(cluster: Cluster, subscriber: Node, publisher: Node) -> None:
@@ -285,6 +290,53 @@ def test_an_untrusted_client_cannot_multiply_a_message() -> None:
                 await client._kernel.calls.attempt(member.id, RELAY_ENDPOINT, body, deadline)
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("delay", ["long backlog", "stalled subscriber"])
+def test_a_subscribers_own_delay_does_not_use_up_the_wait(
+    delay: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.event._interest.UPDATE_SIZE", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        publisher, subscriber = cluster.nodes
+        await check_delivery(cluster, subscriber, publisher)
+        readers = [subscriber.subscribe("room") for _ in range(40)]
+        started = cluster.now
+        async with trio.open_nursery() as nursery:
+            if delay == "long backlog":
+                cluster.set_fault_profile(latency=0.05)
+            else:
+                cluster.pause(1, WAIT_MAX + 0.5)
+            for reader in readers:
+                nursery.start_soon(reader.__aenter__)
+
+        assert await publisher.publish("room", 1) == len(readers)
+        assert unconfirmed(subscriber) == 0
+        assert cluster.now - started > WAIT_MAX
+
+    run_cluster(scenario, 2)
+
+
+def test_a_publisher_that_responds_slowly_delays_a_subscription_for_a_bounded_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.event._interest.UPDATE_SIZE", 1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        readers = [cluster[1].subscribe("room") for _ in range(200)]
+        cluster.set_fault_profile(latency=0.05)
+        started = cluster.now
+        async with trio.open_nursery() as nursery:
+            for reader in readers:
+                nursery.start_soon(reader.__aenter__)
+
+        assert cluster.now - started == pytest.approx(ENTRY_MAX, abs=0.1)
+        assert 0 < unconfirmed(cluster[1]) < len(readers)
+
+    run_cluster(scenario, 2)
 
 
 def test_cancelling_the_wait_ends_the_subscription() -> None:
