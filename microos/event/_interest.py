@@ -404,9 +404,14 @@ class SubscriptionDirectory:
             self._is_informed = self._is_joined() and not self._awaited_by_first_message()
         return self._is_informed
 
-    async def wait_informed(self) -> None:
+    @property
+    def was_informed(self) -> bool:
+        """Whether `is_informed` has returned True. Any thread may read this."""
+        return self._is_informed
+
+    async def wait_informed(self, timeout: float = inf) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
-        with self._clock.timeout_at(self._clock.now() + WAIT_MAX):
+        with self._clock.timeout_at(self._clock.now() + min(timeout, WAIT_MAX)):
             await self._wait_joined()
             while awaited := self._awaited_by_first_message():
                 for peer in awaited:

@@ -25,7 +25,7 @@ subscription receive no messages.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Annotated, Any, Generic, NamedTuple, Self, TypeVar
@@ -103,6 +103,9 @@ WAIT_MAX = 0.05
 If the wait times out, the destination node is marked as slow and no longer blocks publishers until
 it responds again.
 """
+
+EXIT_WAIT_MAX = 0.5
+"""Seconds for which a stopping node waits until its last messages have been acknowledged."""
 
 
 class MessageEnvelope(msgspec.Struct, frozen=True, array_like=True):
@@ -225,8 +228,6 @@ class MessageBus:
         self._directory = SubscriptionDirectory(kernel)
         self._declared: dict[str, Subscription] = {}
         """The subscriptions of the services that this node announces."""
-        self._early_events: list[Callable[[], None]] = []
-        """Forwards the events that were published before this node knew the subscriptions."""
         self._outboxes: dict[NodeId, _MessageOutbox] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
@@ -240,6 +241,7 @@ class MessageBus:
         if not kernel.local.is_untrusted:
             kernel.gateway.serve(RELAY_ENDPOINT, self._relay)
         kernel.members.on_change(self._update_declared)
+        kernel.shutdown.on_leave(self._finish_sending)
         self.access.on_change.append(self._check_readers)
 
     # Publishing.
@@ -291,6 +293,16 @@ class MessageBus:
             return self._wait_for_room(full)
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
+    @property
+    def is_prepared(self) -> bool:
+        """Whether `forward_event` can be called without `prepare`. Any thread may read this."""
+        return self._directory.was_informed
+
+    async def prepare(self, timeout: float) -> None:
+        """Learn the existing subscriptions, waiting for no longer than `timeout` seconds."""
+        if not self._directory.is_informed():
+            await self._directory.wait_informed(timeout)
+
     def forward_event(self, topic: str, value: bytes, span: bytes, *, is_relayed: bool) -> None:
         """Forward a durable event to transient subscribers, skipping any that are backlogged.
 
@@ -298,22 +310,6 @@ class MessageBus:
             is_relayed: Whether the event was authorized earlier, for its original publisher.
         """
         client_id = self._kernel.node_id if is_relayed else ""
-        if self._directory.is_informed():
-            self._forward(topic, value, span, client_id)
-        elif len(self._early_events) < IN_FLIGHT_MAX:
-            if not self._early_events:
-                self._kernel.tasks.spawn(self._forward_early_events)
-            self._early_events.append(partial(self._forward, topic, value, span, client_id))
-        else:
-            self._kernel.runtime.counters["messages.lost"] += 1
-
-    async def _forward_early_events(self) -> None:
-        await self._directory.wait_informed()
-        for forward in self._early_events:
-            forward()
-        self._early_events.clear()
-
-    def _forward(self, topic: str, value: bytes, span: bytes, client_id: str) -> None:
         receivers = []
         for targets in self._directory.receivers(topic):
             available = [target for target in targets if self._has_room(target.node_id)]
@@ -525,6 +521,12 @@ class MessageBus:
                 while outbox.count >= IN_FLIGHT_MAX:
                     await self._confirmed.park()
             outbox.is_slow = scope.cancelled_caught
+
+    async def _finish_sending(self) -> None:
+        """Keep the links open for the messages that are still waiting behind an earlier batch."""
+        with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
+            while self._outboxes:
+                await self._confirmed.park()
 
     # Receiving.
 

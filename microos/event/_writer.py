@@ -144,12 +144,18 @@ class EventWriter:
                         stored=len(positions),
                     ) from error
                 repeated = frozenset(published.repeated)
+                fresh = []
                 for i, position in enumerate(published.positions):
                     record = records[len(positions)]
                     positions.append(position)
                     is_task = record.topic.startswith(TASK_PREFIX)
-                    if i in repeated or is_task or original_id(record):
-                        continue
+                    if not (i in repeated or is_task or original_id(record)):
+                        fresh.append(record)
+                if fresh and not self._messages.is_prepared:
+                    # The caller waits, rather than a task, because its process may exit next.
+                    prepare = self._messages.prepare(timeout)
+                    await (prepare if scheduler is None else scheduler.in_node(prepare))
+                for record in fresh:
                     if scheduler is None:
                         self._forward(record, is_relayed)
                     elif self._messages.may_have_subscribers(record.topic):

@@ -339,6 +339,66 @@ def test_a_publisher_that_responds_slowly_delays_a_subscription_for_a_bounded_ti
     run_cluster(scenario, 2)
 
 
+@pytest.mark.parametrize("kind", ["events", "messages"])
+def test_a_process_that_publishes_and_exits_reaches_the_subscribers(kind: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        subscriber = await ready_client(cluster, 1)
+        async with subscriber.subscribe("order.placed") as messages:
+            script = await ready_client(cluster, 2)
+            if kind == "events":
+                await script.event.topic("order.placed").publish_many([1, 2, 3])
+            else:
+                for number in (1, 2, 3):
+                    await script.publish("order.placed", number)
+            await cluster.stop(2)
+            await cluster.sleep(1.0)
+
+        assert sorted([message.value async for message in messages]) == [1, 2, 3]
+
+    run_cluster(scenario, 3, first=1, seeds=1)
+
+
+def test_a_frozen_subscriber_delays_the_first_event_by_no_more_than_its_timeout() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        subscriber = await ready_client(cluster, 1)
+        script = await ready_client(cluster, 2)
+        async with subscriber.subscribe("order.placed"):
+            cluster.pause(1, 3.0)
+            started = cluster.now
+            await script.event.topic("order.placed").publish_many([1, 2, 3], timeout=0.2)
+            assert cluster.now - started < 0.3
+            await cluster.sleep(3.0)
+
+    run_cluster(scenario, 3, first=1, seeds=1)
+
+
+def test_subscriptions_count_as_unconfirmed_while_no_member_can_introduce_them() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        publisher = await ready_client(cluster, 1)
+        known = await ready_client(cluster, 2)
+        stranger = await ready_client(cluster, 3)
+        await check_delivery(cluster, known, publisher)
+        assert unconfirmed(known) == 0
+        cluster.crash(0)
+        await cluster.sleep(10.0)
+
+        await check_delivery(cluster, known, publisher)
+        async with stranger.subscribe("news"):
+            assert await publisher.publish("news", 1) == 0
+            assert unconfirmed(stranger) == 1
+
+            cluster.restart(0)
+            await cluster.sleep(5.0)
+            assert await publisher.publish("news", 2) == 1
+        await check_delivery(cluster, stranger, publisher)
+        assert unconfirmed(stranger) == 1
+
+    run_cluster(scenario, 4, first=1, seeds=1)
+
+
 def test_cancelling_the_wait_ends_the_subscription() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
