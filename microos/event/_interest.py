@@ -389,7 +389,11 @@ class SubscriptionDirectory:
                 for peer in awaited:
                     while peer.delays(name):
                         await self._park(name)
-        if any(peer.is_live and peer.backlog.holds(name) for peer in self._peers.values()):
+        live = [peer for peer in self._peers.values() if peer.is_live]
+        # Without an introducer, there may be publishers that we have never heard of. Greeting every
+        # listed node wouldn't help, because clients need a member in order to connect to each other.
+        has_introducer = self._kernel.log.is_local or any(peer.is_introducer for peer in live)
+        if not has_introducer or any(peer.backlog.holds(name) for peer in live):
             self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1
 
     # Publishing.
