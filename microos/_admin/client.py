@@ -144,13 +144,13 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             return data
 
         credential = UserCredential.of_this_process()
-        credential.refresh()
         nonce = credential.nonce()
         try:
             binding = bind_channel(plain.getsockname(), plain.getpeername())
             plain.sendall(wire.pack_preface(label, wire.FLAG_USER) + nonce)
             if not wire.unpack_preface(receive(wire.PREFACE_SIZE), label) & wire.FLAG_USER:
                 raise _rejection_error(self.address, "plain")
+            credential.refresh()  # Only now, so that a node with a secret causes no files.
             session = (nonce, receive(NONCE_SIZE), binding)
             if not credential.verify(receive(PROOF_SIZE), "acceptor", *session):
                 plain.sendall(NO_PROOF)

@@ -146,4 +146,5 @@ def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberH
 
 
 def names_of(members: Sequence[GossipMember]) -> dict[NodeId, str]:
-    return {member.node_id: member.name for member in members}
+    """Return the known names. A member of which this node heard only the death has none."""
+    return {member.node_id: member.name for member in members if member.name}

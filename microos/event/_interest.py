@@ -391,7 +391,7 @@ class SubscriptionDirectory:
                         await self._park(name)
         live = [peer for peer in self._peers.values() if peer.is_live]
         # Without an introducer, there may be publishers that we have never heard of. Greeting every
-        # listed node wouldn't help, because clients need a member in order to connect to each other.
+        # listed node wouldn't help, because clients need a member to connect to each other.
         has_introducer = self._kernel.log.is_local or any(peer.is_introducer for peer in live)
         if not has_introducer or any(peer.backlog.holds(name) for peer in live):
             self._kernel.runtime.counters["subscriptions.unconfirmed"] += 1

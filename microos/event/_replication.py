@@ -395,7 +395,7 @@ class ChunkReplication:
     def _obstacle(self, staying: Mapping[NodeId, RingAdvert]) -> str:
         names = names_of(self._kernel.members.all())
         return "; ".join(
-            f"{names[node_id]} "
+            f"{names.get(node_id, node_id)} "
             + ("is not responding" if advert.writable else "is out of disk space")
             for node_id, advert in staying.items()
             if node_id in self._unresponsive or not advert.writable

@@ -100,7 +100,7 @@ class DurableExpiry:
         return pack_entry(version_of(entry), expiry=ttl_ms, flags=0, value=value_of(entry))
 
     async def wait_decided(self, names: Sequence[bytes], deadline: float) -> None:
-        """Wait until `entry` can tell whether each of the keys has expired, or `deadline` is near."""
+        """Wait until `entry` can tell whether each key has expired, or `deadline` is near."""
         # Give up early enough for the error from `entry` to reach a remote caller.
         until = deadline - (deadline - self._clock.now()) / 4
         while self._is_any_undecided(names) and self._clock.now() < until:

@@ -92,6 +92,7 @@ def test_changes_spread_without_udp_and_gossip_returns_to_it(
         cluster.hub.udp_blocked.clear()
         await cluster.wait_until(lambda: len(noted(cluster, UdpRestored)) == 5, 60.0)
         assert set(noted(cluster, UdpBlocked).values()) == {1}
+        await cluster.sleep(1.0)  # A probe that is under way may still be answered over TCP.
         frames = cluster.count_frames()
         cluster[1].discovery.announce("fourth", port=80)
         await cluster.sleep(2.0)

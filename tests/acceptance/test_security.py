@@ -22,7 +22,7 @@ from microos.errors import SettingsError, UnauthorizedError
 from microos.settings import _FIELD_TYPES, Settings
 from microos.testing._sim.machine import PORT
 from tests.acceptance.work import AGAIN, Work
-from tests.proc.processes import CLUSTER, Processes, eventually, run_node
+from tests.proc.processes import CLUSTER, Processes, eventually, free_port, run_node
 from tests.sim.packets import Captured
 from tests.sim.scenario import Cluster, run_cluster
 
@@ -390,7 +390,7 @@ def test_node_without_key_is_rejected_and_rolling_restarts_rotate_keys(tmp_path:
         a.set("limits", 1)
 
         rejected = a.status()["counters"].get("links.plain", 0)
-        plain = nodes.add("p", parse_address(a.address).port + 1, a.address)
+        plain = nodes.add("p", free_port(), a.address)
         plain.start()
         eventually(
             lambda: a.status()["counters"].get("links.plain", 0) > rejected, "a has rejected p"

@@ -185,7 +185,7 @@ def test_a_node_that_dies_while_catching_up_releases_the_log(role: str) -> None:
         await cluster.ready()
         await fill_config(cluster)
         cluster.start_soon(partial(keep_writing, cluster, RATE // 2))
-        cluster.throttle(1, RATE)
+        cluster.throttle(1, RATE // 2)  # The snapshot must still be on its way at the crash.
         cluster.start(1, ring=NO_REPLICAS, **ROLES[role])
         await cluster.wait_until(lambda: retained(cluster) > 400_000, 2 * SNAPSHOT_TIME)
 

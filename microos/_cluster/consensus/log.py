@@ -294,7 +294,7 @@ class ReplicatedLog:
         if self._volatile[0] is not members or self._volatile[1] is not configuration:
             views, names = self._members.adverts.group(), names_of(members)
             voters = configuration.voters
-            lacking = [names[v] for v in voters if v in views and views[v].durable is False]
+            lacking = [names.get(v, v) for v in voters if v in views and views[v].durable is False]
             is_in_every_quorum = 2 * len(lacking) >= len(voters)
             self._volatile = members, configuration, lacking if is_in_every_quorum else []
         return self._volatile[2]

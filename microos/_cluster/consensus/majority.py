@@ -30,7 +30,7 @@ def explain_unavailability(
         former: The member list that this node saved before it restarted.
     """
     known: dict[NodeId, GossipMember | SavedMember] = {member.node_id: member for member in former}
-    known |= {member.node_id: member for member in members}
+    known |= {member.node_id: member for member in members if member.name}
     if leader:
         return f"leader {known[leader].name if leader in known else leader} has not responded"
     if not configuration.voters:
