@@ -287,7 +287,9 @@ def test_an_untrusted_client_cannot_multiply_a_message() -> None:
             body = encode((member.id, envelopes))
             deadline = client._kernel.runtime.clock.now() + 5.0
             with pytest.raises(MicroosError, match="names too many subscriptions, or one twice"):
-                await client._kernel.calls.attempt(member.id, RELAY_ENDPOINT, body, deadline)
+                await client._kernel.calls.attempt(
+                    member._kernel.node_id, RELAY_ENDPOINT, body, deadline
+                )
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS)
 
