@@ -224,7 +224,11 @@ def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         await cluster.wait_until(
             lambda: cluster[victim].name in cluster[victim].statistics().voters, 60.0, "it votes"
         )
-        assert before not in cluster[victim].statistics().voters
+        # The joint configuration lists both IDs for a moment.
+        await cluster.wait_until(
+            lambda: before not in cluster[victim].statistics().voters, 1.0, "its old ID is gone"
+        )
+        assert sorted(cluster[victim].statistics().voters) == ["n0", "n1", "n2"]
         assert (await cluster[victim].config.read_latest("counter")).value == 29
         assert cluster[victim].statistics().reason == ""
 
