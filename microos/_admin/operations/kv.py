@@ -336,7 +336,7 @@ async def summarize(node: Node, span: Period = 900, *, caller: AdminCaller) -> S
     """Return the KV store's replication state, traffic and buckets."""
     cluster, store = await ClusterView.with_traffic(caller, span), node.kv.statistics()
     alive = {member.node_id for member in cluster.members if cluster.states[member.name] == "alive"}
-    names = {member.node_id: member.name for member in node.members()}
+    names = {member.node_id: member.name for member in node.members() if member.name}
     down = {owner.node_id for owner in node.kv._ring().holdings} - alive
     problems: list[str] = []
     buckets = await node.kv._list_buckets(caller.timeout, problems)

@@ -92,7 +92,8 @@ async def show(node: Node, *, slots: bool = False) -> RingStatus:
     """
     from microos.ring.epochs import DecommissionReason
 
-    ring, names = node.kv._ring(), {member.node_id: member.name for member in node.members()}
+    ring = node.kv._ring()
+    names = {member.node_id: member.name for member in node.members() if member.name}
     members = {member.owner: member for member in ring.members}
     first = Counter(row[0] for chain in ring.replica_sets for row in chain[:1])
     proofs = {
