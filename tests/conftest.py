@@ -17,6 +17,7 @@ from hypothesis import settings
 from microos import log
 from microos._base.platform import raise_descriptor_limit
 from microos.log import _output as output
+from microos.service._current import lazy_nodes, nodes
 from tests.servers.caches import CACHES, cache_url
 from tests.servers.databases import DATABASES, running
 from tests.servers.kafka import KafkaServer, running_kafka
@@ -65,6 +66,27 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         name, values, step = mark.args
         step = max(1, step // metafunc.config.getoption("scale"))
         metafunc.parametrize(name, values[::step], ids=lambda value: getattr(value, "name", value))
+
+
+@pytest.fixture(autouse=True)
+def forget_lazy_nodes() -> Iterator[None]:
+    """Keep a test's lazy nodes from being opened by a later test.
+
+    Until a lazy node is garbage collected, `current_node` opens it on demand, even after `close`.
+    """
+    earlier = set(lazy_nodes)
+    yield
+    for node in set(lazy_nodes) - earlier:
+        del lazy_nodes[node]
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_node_stays_open() -> Iterator[None]:
+    """Fail the module that leaves a node open, rather than the later ones that it would confuse."""
+    yield
+    leaked = list(nodes)
+    nodes.clear()
+    assert not leaked, "the module's tests have left nodes open"
 
 
 @pytest.fixture

@@ -25,7 +25,6 @@ from microos._portal.proxy import handle_of
 from microos.http.fastapi import BlockingNodeDep, NodeDep, get_node, install
 from microos.http.flask import Microos
 from microos.http.gunicorn import post_worker_init
-from microos.service._current import lazy_nodes
 from microos.testing import free_port
 from microos.trace import AsgiTracingMiddleware
 from tests.proc.processes import TIMEOUT
@@ -121,7 +120,6 @@ def serve_starlette_under_trio(stack: ExitStack) -> Served:
 
 def extension(stack: ExitStack, *arguments: Any, **options: Any) -> Microos:
     found = Microos(*arguments, **options)
-    stack.callback(lazy_nodes.pop, found.node)  # Later tests may expect to have the only one.
     stack.callback(found.node.close)
     return found
 
