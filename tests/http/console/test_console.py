@@ -129,8 +129,8 @@ def shop_node(directory: Path, seeds: tuple[str, ...]) -> Iterator[subprocess.Po
 
 
 @contextmanager
-def opened(browser: Browser, url: str) -> Iterator[Page]:
-    """Open the console, and fail if the block causes an error in the page."""
+def opened(browser: Browser, url: str, *expected_errors: str) -> Iterator[Page]:
+    """Open the console, and fail if the block causes an error that matches none of the patterns."""
     with browser.new_context(
         viewport={"width": 1440, "height": 900}, color_scheme="light", reduced_motion="reduce"
     ) as context:
@@ -147,7 +147,8 @@ def opened(browser: Browser, url: str) -> Iterator[Page]:
         # On a slow machine a request may fail with 503, which the page reports. After a 401 it
         # prompts for a token. The browser also requests an icon, which the login page doesn't have.
         # A forced release is rejected with 409 if the lock has changed hands.
-        expected = re.compile(" (401|503) |/favicon.ico| 409 .*/locks/release")
+        patterns = [" (401|503) ", "/favicon.ico", " 409 .*/locks/release", *expected_errors]
+        expected = re.compile("|".join(patterns))
         assert [text for text in errors if "error:" in text and not expected.search(text)] == []
 
 

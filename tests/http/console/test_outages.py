@@ -45,7 +45,8 @@ def test_an_operator_follows_a_service_from_a_failing_check_to_its_removal(tmp_p
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as admin:
             admin.auth.accounts.create("ann", secret="correct horse", scopes=scopes, user=True)
             admin.auth.accounts.create("console", secret="", login_scopes=scopes, redirects=[url])
-        with opened(browser, url) as page:
+        # The service's page keeps refreshing, so a request may arrive just after it was forgotten.
+        with opened(browser, url, " 404 .*/services/payments") as page:
             page.get_by_role("button", name="Log in with an account").click()
             page.get_by_label("Name").fill("ann")
             page.get_by_label("Password").fill("correct horse")
