@@ -80,12 +80,14 @@ test: $(READY)
 	$(PYTEST) $(SELECTED)
 	@echo "Skipped: $(if $(FAST),slow tests (FAST=1); )tests that need servers, Java, a browser or root, the heaviest load tests and simulations, and front ends other than an asyncio client. Run them with 'make test-all'."
 
-# The Java servers run separately, because starting them would starve the other tests of CPU.
+# The Java servers run separately, because starting them would starve the other tests of CPU. The
+# incident tests run alone, because a starved cluster rightly raises the alerts that they rule out.
 test-all: export REQUIRE_SERVERS := 1
 test-all: $(READY) .venv/group-test-all
 	tests/servers/fetch
-	$(PYTEST) -m "($(REST)) and not java"
+	$(PYTEST) -m "($(REST)) and not java and not alone"
 	$(PYTEST) -m "($(REST)) and java"
+	$(PYTEST) -m alone -n 0
 	@test -e build/servers/usr/bin/telegraf || echo "Skipped, because Telegraf could not be built:" \
 		$$($(BIN)/python -m pytest --collect-only -q -m srv -k telegraf tests/metrics | grep ::)
 

@@ -25,7 +25,13 @@ from tests.incidents.prometheus import Prometheus, dashboard, dashboard_queries,
 from tests.proc.processes import eventually
 from tests.servers.programs import program
 
-pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.browser, pytest.mark.srv]
+pytestmark = [
+    pytest.mark.proc,
+    pytest.mark.slow,
+    pytest.mark.browser,
+    pytest.mark.srv,
+    pytest.mark.alone,
+]
 
 T = TypeVar("T")
 
@@ -130,13 +136,7 @@ def critical(findings: list[dict[str, Any]]) -> list[str]:
     return [finding["check"] for finding in findings if finding["level"] == "critical"]
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param(topology, marks=pytest.mark.xdist_group("incidents"))
-        for topology in ("dedicated", "embedded")
-    ],
-)
+@pytest.fixture(scope="module", params=["dedicated", "embedded"])
 def on_call(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[OnCall]:
